@@ -130,7 +130,7 @@ def _cited_tests() -> set[str]:
     patterns = ("*.md", "docs/**/*.md", "examples/**/*.md", "tests/**/*.md", "tests/**/guards.toml")
     texts = (path.read_text("utf-8") for pattern in patterns for path in _ROOT.glob(pattern))
     found = re.findall(r"(Test\w+)?(?:::|`)(test_\w+)", "\n".join(texts))
-    return {each for binding, name in found for each in (name, f"{binding}::{name}")}
+    return {spelling for binding, name in found for spelling in (name, f"{binding}::{name}")}
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -38,20 +38,20 @@ def arrivals(log: Path, *, kind: str) -> list[Arrival]:
     if not log.exists():
         return []
     lines = log.read_text().split("\n")[:-1]
-    return [one for line in lines if (one := Arrival(**json.loads(line))).kind == kind]
+    return [arrival for line in lines if (arrival := Arrival(**json.loads(line))).kind == kind]
 
 
 def tally(arrived: Iterable[Arrival]) -> Tally:
     seen: set[str] = set()
     latest: dict[str, tuple[int, int]] = {}
     duplicates = overtaken = 0
-    for one in arrived:
-        if one.event_id in seen:
+    for arrival in arrived:
+        if arrival.event_id in seen:
             duplicates += 1
             continue
-        seen.add(one.event_id)
-        place = (one.version, one.index)
-        before = latest.get(one.aggregate_id, (0, 0))
+        seen.add(arrival.event_id)
+        place = (arrival.version, arrival.index)
+        before = latest.get(arrival.aggregate_id, (0, 0))
         overtaken += place < before
-        latest[one.aggregate_id] = max(place, before)
+        latest[arrival.aggregate_id] = max(place, before)
     return Tally(received=len(seen), duplicates=duplicates, overtaken=overtaken)

@@ -55,4 +55,4 @@ def test_an_unknown_guard_is_rejected_with_the_list_of_guards() -> None:
 
     assert done.returncode == 2
     assert "no guard is called 'no such guard'" in done.stderr
-    assert all(one.guard in done.stderr for one in Guard.all())
+    assert all(guard.guard in done.stderr for guard in Guard.all())

@@ -35,7 +35,7 @@ CORRECT = (FIRST, SECOND, OTHER, DEPENDENT, DELAYED)
     ],
 )
 def test_a_violation_is_counted_and_fails_the_report(calls, age, overdue, violation) -> None:
-    journal = [Entry(one, age) for one in calls]
+    journal = [Entry(call, age) for call in calls]
 
     figures = judge(journal, expected=set(CORRECT), optional=set(), overdue=overdue)
 

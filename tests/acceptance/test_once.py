@@ -17,10 +17,10 @@ def _in_its_own_folder(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
 
 
 def test_each_event_carries_the_position_of_its_predecessor() -> None:
-    history = [one for one in messages(200, seed=1) if one.aggregate_id == "a2"]
+    history = [message for message in messages(200, seed=1) if message.aggregate_id == "a2"]
 
-    places = [f"{one.aggregate_version}.{one.event_index}" for one in history]
-    assert [one.headers["previousplace"] for one in history] == ["0.0", *places[:-1]]
+    places = [f"{message.aggregate_version}.{message.event_index}" for message in history]
+    assert [message.headers["previousplace"] for message in history] == ["0.0", *places[:-1]]
     assert len(set(places)) == 50
 
 
@@ -45,7 +45,7 @@ def test_out_of_order_effects_are_counted() -> None:
     "inbox",
     [
         "watermark",
-        *(pytest.param(one, marks=pytest.mark.slow) for one in ("message_table", "state")),
+        *(pytest.param(inbox, marks=pytest.mark.slow) for inbox in ("message_table", "state")),
     ],
 )
 def test_an_inbox_applies_each_event_once_and_in_order(inbox: str) -> None:

@@ -63,7 +63,7 @@ def a_journey(event_id: str, stored_at: float, arrived_at: float, *, of: str = "
 
 
 def late(made: list[Journey], *notes: Note) -> list[str]:
-    return [one.event_id for one in waited_without_need(made, notes, GRACE)]
+    return [journey.event_id for journey in waited_without_need(made, notes, GRACE)]
 
 
 @pytest.fixture
@@ -266,7 +266,7 @@ def test_a_run_is_judged_by_what_was_committed(stage: Stage, tmp_path: Path) -> 
             a_copy("e1", version=1, sender=ANOTHER, at=3.0),
             a_copy("never committed", version=4, at=4.0),
         ]
-        lines = [json.dumps(attrs.asdict(one)) for one in arrived]
+        lines = [json.dumps(attrs.asdict(arrival)) for arrival in arrived]
         journal.write_text("\n".join([*lines, '{"half a li']))
         stage.diary.error("something")
 
@@ -306,7 +306,7 @@ def test_latency_is_measured_from_the_insert_to_the_first_delivery(
         with engine.begin() as connection:
             connection.execute(sa.update(outbox).values(created_at=long_ago))
         arrived = [a_copy("e1", at=101.5), a_copy("e1", at=300.0)]
-        journal.write_text("".join(json.dumps(attrs.asdict(one)) + "\n" for one in arrived))
+        journal.write_text("".join(json.dumps(attrs.asdict(arrival)) + "\n" for arrival in arrived))
 
         (made,) = journeys(stage, journal)
 
@@ -327,7 +327,7 @@ def test_failed_and_timed_out_processes_are_reported(tmp_path: Path) -> None:
     endless.send(signal.SIGKILL)
     crew.end([endless])
 
-    assert [one.partition(":")[0] for one in crew.problems] == [
+    assert [problem.partition(":")[0] for problem in crew.problems] == [
         "false ended by 1",
         "sleep still runs when the time is over",
         "waited 0 s for what never comes",

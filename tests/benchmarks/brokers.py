@@ -112,7 +112,7 @@ def _relay(database: BenchDatabase, events: IEventManager, rows: int) -> Contend
 def _bare(database: BenchDatabase, client: IBareClient, width: int, rows: int) -> Contender:
     refill(database, Rows(count=rows, aggregates=_AGGREGATES))
     claimed = database.store().claim_pending(batch_size=rows, lease=dt.timedelta(minutes=1))
-    messages = [one.message for one in claimed]
+    messages = [row.message for row in claimed]
     send_in_order(client, messages[:_WARM_UP], width=width)
 
     def measured() -> float:

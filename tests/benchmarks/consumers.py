@@ -78,7 +78,7 @@ class Consumer:
         for _ in range(steps):
             self._step += 1
             wave = [(f"order-{number}", self._step) for number in range(_AGGREGATES)]
-            messages = [stored_message(*each) for each in wave]
+            messages = [stored_message(*position) for position in wave]
             for _ in range(copies):
                 publish(self.publisher, messages)
             sent += wave
@@ -99,12 +99,12 @@ def measure(name: str, *, quick: bool) -> Findings:
     with contenders(name) as variants:
         measured = in_turn(variants, rounds=2 if quick else _SIZES[name][2])
     findings = Findings()
-    for key, (one, other) in {
+    for key, (contender, baseline) in {
         "consumer_vs_handwritten": ("inbox", "handwritten"),
         "consumer_vs_handwritten_psycopg": ("inbox", "handwritten_psycopg"),
         "consumer_vs_handwritten_without_inbox": ("no_inbox", "handwritten_no_inbox"),
     }.items():
-        findings.ratio(f"{key}.{name}", measured.ratio(one, other))
+        findings.ratio(f"{key}.{name}", measured.ratio(contender, baseline))
     findings.medians(f"consumed_per_second.{name}", measured)
     return findings
 

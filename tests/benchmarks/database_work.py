@@ -62,7 +62,7 @@ class WorkMeter:
 
     def read(self) -> Work:
         with self.engine.connect() as connection:
-            statements, wal = (connection.scalar(sa.text(one)) for one in (_STATEMENTS, _WAL))
+            statements, wal = (connection.scalar(sa.text(query)) for query in (_STATEMENTS, _WAL))
         return Work(float(statements), float(wal), self._cpu_seconds())
 
     def _cpu_seconds(self) -> float:

@@ -69,12 +69,14 @@ def measure(*, small: int, large: int, parked: int, rounds: int) -> Findings:
         }
         backlogs["1m"].fill("order", large)
         backlogs["parked"].fill("parked", parked, behind_dead_letters=True)
-        measured = in_turn({name: one.drain for name, one in backlogs.items()}, rounds=rounds)
+        measured = in_turn(
+            {name: backlog.drain for name, backlog in backlogs.items()}, rounds=rounds
+        )
     findings = Findings()
     findings.ratio("durable_pending_1m_vs_20k", measured.ratio("1m", "20k"))
     findings.ratio("durable_parked_vs_clean", measured.ratio("parked", "20k"))
-    for name, one in backlogs.items():
-        findings.figure(f"durable_peak_rss_mb.{name}", max(one.peaks))
+    for name, backlog in backlogs.items():
+        findings.figure(f"durable_peak_rss_mb.{name}", max(backlog.peaks))
     findings.medians("handled_per_second.backlog", measured)
     return findings
 
@@ -108,14 +110,16 @@ class _Backlog:
             queue["due_at"] = "NULL"
         else:
             self._runnable += rows
-        for table, changes, each in zip(_TABLES, (delivery, queue), (steps, 1), strict=True):
+        for table, changes, rows_per_aggregate in zip(
+            _TABLES, (delivery, queue), (steps, 1), strict=True
+        ):
             columns = sa.inspect(self.engine).get_columns(table)
-            names = [one["name"] for one in columns if one["name"] != "id"]
+            names = [column["name"] for column in columns if column["name"] != "id"]
             copy = _COPY.format(
                 table=table,
                 columns=", ".join(names),
                 values=", ".join(changes.get(name, name) for name in names),
-                count=aggregates * each,
+                count=aggregates * rows_per_aggregate,
                 prefix=prefix,
                 aggregates=aggregates,
             )
@@ -131,9 +135,11 @@ class _Backlog:
         query = "SELECT aggregate_id FROM durable_delivery WHERE status = 'DONE'"
         with self.engine.connect() as connection:
             done = Counter(connection.exec_driver_sql(query).scalars())
-        if any(one.startswith("parked") for one in done):
+        if any(aggregate_id.startswith("parked") for aggregate_id in done):
             raise BenchError("an event behind a dead letter was handled")
-        expected = [(one, step) for one, count in done.items() for step in range(count)]
+        expected = [
+            (aggregate_id, step) for aggregate_id, count in done.items() for step in range(count)
+        ]
         check_delivered(effects.committed(), expected)
         return rate
 

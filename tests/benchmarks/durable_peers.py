@@ -100,7 +100,9 @@ async def _procrastinate(rounds: Rounds, concurrency: int = 1) -> AsyncIterator[
         _apply(rounds.effects, body)
 
     async def defer(bodies: list[_Body]) -> None:
-        jobs = [apply.configure(lock=one["aggregate_id"]).make_new_job(body=one) for one in bodies]
+        jobs = [
+            apply.configure(lock=body["aggregate_id"]).make_new_job(body=body) for body in bodies
+        ]
         await app.job_manager.batch_defer_jobs_async(jobs)
 
     async with app.open_async():
@@ -149,7 +151,7 @@ def _apply(effects: Effects, body: _Body) -> None:
 
 
 def _apply_batch(effects: Effects, bodies: Sequence[_Body]) -> None:
-    by_id = {one["event_id"]: one for one in bodies}
+    by_id = {body["event_id"]: body for body in bodies}
     with Session(effects.engine) as session, session.begin():
         new = set(session.connection().exec_driver_sql(_MARK, {"ids": list(by_id)}).scalars())
         for message_id, body in by_id.items():

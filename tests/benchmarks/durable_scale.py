@@ -40,10 +40,12 @@ def commit_to_handler(*, quick: bool) -> Findings:
 
 def many_subscribers(*, quick: bool) -> Findings:
     """Compare handler calls per second. Both sides make the same number of calls."""
-    one = Workload(aggregates=200 if quick else 600, steps=2)
-    many = attrs.evolve(one, aggregates=one.aggregates // _SUBSCRIBERS, subscribers=_SUBSCRIBERS)
+    single = Workload(aggregates=200 if quick else 600, steps=2)
+    many = attrs.evolve(
+        single, aggregates=single.aggregates // _SUBSCRIBERS, subscribers=_SUBSCRIBERS
+    )
     with ExitStack() as stack:
-        variants = {"1": variant(stack, one), "20": variant(stack, many)}
+        variants = {"1": variant(stack, single), "20": variant(stack, many)}
         measured = in_turn(variants, rounds=1 if quick else 3)
     findings = Findings()
     findings.ratio("durable_20_subscribers_vs_1", measured.ratio("20", "1"))

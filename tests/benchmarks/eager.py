@@ -77,7 +77,7 @@ class Handover:
     def finish(self) -> float:
         """Wait until all are there, and return the median of those begun since the last call."""
         wait_for(lambda: len(self.reached) == len(self.begun), _PATIENCE_SECONDS, "the publisher")
-        taken = [self.reached[one] - begun for one, begun in self.begun.items()]
+        taken = [self.reached[order_id] - begun for order_id, begun in self.begun.items()]
         self.reached.clear()
         self.begun.clear()
         self.taken += [seconds * _MICROSECONDS for seconds in taken]

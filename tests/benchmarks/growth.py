@@ -175,7 +175,7 @@ def _claims(database: BenchDatabase) -> Callable[[int], float]:
             started = time.perf_counter()
             claimed = store.claim_pending(batch_size=_BATCH, lease=_LEASE)
             seconds += time.perf_counter() - started
-            rows -= store.mark_sent([Delivered(claimed=one, receipt=RECEIPT) for one in claimed])
+            rows -= store.mark_sent([Delivered(claimed=row, receipt=RECEIPT) for row in claimed])
         return seconds
 
     return claim

@@ -99,4 +99,4 @@ class HandwrittenMariaDb:
         return marked
 
     def _mark_each(self, token: str, confirmed: _Confirmed) -> int:
-        return sum(self._mark(token, [one]) for one in confirmed)
+        return sum(self._mark(token, [confirmation]) for confirmation in confirmed)

@@ -38,7 +38,7 @@ class HandwrittenRocketMqGrpc:
     def send(self, wave: Sequence[Sendable]) -> list[str]:
         """Send messages of different aggregates, and return what each is confirmed with."""
         sent = [self.producer.send_async(self._made_of(message)) for message in wave]
-        return [one.result(_PATIENCE_SECONDS).message_id for one in sent]
+        return [future.result(_PATIENCE_SECONDS).message_id for future in sent]
 
     def _made_of(self, message: Sendable) -> Any:  # noqa: ANN401
         made = self.client.Message()

@@ -63,7 +63,7 @@ def sample(name: str, subscriber: _Subscriber, *, quick: bool) -> tuple[list[flo
         database = stack.enter_context(bench_database("postgresql"))
         stack.callback(map_orders(database.orders).dispose)
         with database.engine.begin() as connection:
-            rows = [{"id": one, "version": 1, "steps": 0} for one in ids]
+            rows = [{"id": aggregate_id, "version": 1, "steps": 0} for aggregate_id in ids]
             connection.execute(database.orders.insert(), rows)
         app = Application.service(
             "shop",
@@ -82,8 +82,11 @@ def sample(name: str, subscriber: _Subscriber, *, quick: bool) -> tuple[list[flo
             committed_at = _commit_steadily(app, ids[_WARM_UP:])
             handled = _next_report(reports)
         database.check_all_sent()
-    check_delivered([(one, 1) for one, _ in handled], [(one, 1) for one in committed_at])
-    milliseconds = [(at - committed_at[one]) * 1000 for one, at in handled]
+    check_delivered(
+        [(aggregate_id, 1) for aggregate_id, _ in handled],
+        [(aggregate_id, 1) for aggregate_id in committed_at],
+    )
+    milliseconds = [(at - committed_at[aggregate_id]) * 1000 for aggregate_id, at in handled]
     seconds = committed_at[ids[-1]] - committed_at[ids[_WARM_UP]]
     return milliseconds, (count - 1) / seconds
 

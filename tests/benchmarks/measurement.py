@@ -43,7 +43,7 @@ class Measured:
     def ratio(self, contender: str, to: str) -> Ratio:
         """Return the median over the rounds of the ratio in each."""
         pairs = zip(self.values[contender], self.values[to], strict=True)
-        ratios = [one / other for one, other in pairs]
+        ratios = [measured / baseline for measured, baseline in pairs]
         return Ratio(median=statistics.median(ratios), least=min(ratios), most=max(ratios))
 
 

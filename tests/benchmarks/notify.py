@@ -54,7 +54,7 @@ def run(*, quick: bool) -> Findings:
 def latency(*, events: int) -> Findings:
     """Measure from just before the COMMIT to the publish, for events at random times."""
     findings = Findings()
-    poll, notify = (_latencies(events, notify=one) for one in (False, True))
+    poll, notify = (_latencies(events, notify=enabled) for enabled in (False, True))
     for name, share in (("p50", 0.5), ("p99", 0.99)):
         polled, notified = percentile(poll, share), percentile(notify, share)
         findings.figure(f"notify_vs_poll_{name}", notified / polled)
@@ -116,7 +116,7 @@ def commit_cost(*, rounds: int, seconds: float) -> Findings:
                 _write, database.outbox.name, variant, start, seconds, synchronous=synchronous
             )
             writers = [processes.submit(write) for _ in range(_WRITERS)]
-            return sum(one.result() for one in writers)
+            return sum(writer.result() for writer in writers)
 
         rate("notify", synchronous=False)  # starts the processes
         for suffix, synchronous in (("", False), ("_synchronous", True)):

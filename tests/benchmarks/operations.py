@@ -46,8 +46,8 @@ def run(*, quick: bool) -> Findings:
                 )
                 for measure in (_milliseconds, _overview_milliseconds)
             )
-        ratios = [one.ratio("1m", "100k") for one in (status, overview)]
-        findings.ratio(f"status_1m_vs_100k{suffix}", max(ratios, key=lambda one: one.median))
+        ratios = [measured.ratio("1m", "100k") for measured in (status, overview)]
+        findings.ratio(f"status_1m_vs_100k{suffix}", max(ratios, key=lambda ratio: ratio.median))
         findings.medians(f"status_ms.{kind}", status)
         findings.medians(f"overview_ms.{kind}", overview)
     return findings
@@ -59,7 +59,10 @@ def _milliseconds(operations: OutboxOperations) -> float:
         started = time.perf_counter()
         report = operations.status()
         times.append(time.perf_counter() - started)
-        if sum(one.waiting for one in report.blocked) != _WAITING or not report.sent_per_second:
+        if (
+            sum(blocked.waiting for blocked in report.blocked) != _WAITING
+            or not report.sent_per_second
+        ):
             raise BenchError(f"expected {_WAITING} waiting rows and a drain rate, got {report}")
     return 1000 * statistics.median(times)
 

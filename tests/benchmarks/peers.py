@@ -115,7 +115,7 @@ def main() -> None:
         found = parts[name]()
         show(name, found, time.monotonic() - started, Console(width=120))
         findings.add(found)
-        versions |= {one: version(one) for one in _PEERS[name]}
+        versions |= {package: version(package) for package in _PEERS[name]}
     report = {"rows": rows, "versions": versions} | findings.as_json()
     _REPORT.write_text(json.dumps(report, indent=2) + "\n")
     print(f"written to {_REPORT}")

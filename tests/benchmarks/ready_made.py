@@ -128,7 +128,7 @@ def _drain(findings, database, runner, *, rows):
 def _new_orders(database, prefix, count):
     ids = [f"{prefix}-{number}" for number in range(count)]
     with database.engine.begin() as connection:
-        rows = [{"id": one, "version": 1, "steps": 0} for one in ids]
+        rows = [{"id": aggregate_id, "version": 1, "steps": 0} for aggregate_id in ids]
         connection.execute(database.orders.insert(), rows)
     return iter(ids)
 
@@ -177,7 +177,7 @@ def _store(findings, database, runner, *, rounds):
         stack.callback(lambda: runner.run(plain.dispose()))
         for lifespan in lifespans:
             runner.run(lifespan.__aenter__())
-            stack.callback(lambda one=lifespan: runner.run(one.__aexit__(None, None, None)))
+            stack.callback(lambda started=lifespan: runner.run(started.__aexit__(None, None, None)))
         measured = in_turn(
             {
                 "without": timed(_without_event, plain),

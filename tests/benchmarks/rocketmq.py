@@ -41,7 +41,7 @@ class _CountingRuns(Counting):
         self, runs: Sequence[Sequence[OutboxMessage]]
     ) -> Sequence[Sequence[Receipt | Exception]]:
         results = cast("RocketMqEventManager", self.events).publish_runs(runs)
-        self.count(sum(isinstance(one, Receipt) for own in results for one in own))
+        self.count(sum(isinstance(result, Receipt) for own in results for result in own))
         return results
 
 
@@ -111,7 +111,7 @@ def _relay(
 def _bare(database: BenchDatabase, by_hand: HandwrittenRocketMq, rows: int) -> Contender:
     refill(database, Rows(count=rows, aggregates=_AGGREGATES))
     claimed = database.store().claim_pending(batch_size=rows, lease=dt.timedelta(minutes=1))
-    messages = [one.message for one in claimed]
+    messages = [row.message for row in claimed]
     by_hand.send(messages[:1])  # alone: side by side, the client fails most of the first ones
     by_hand.send(messages[:_WARM_UP])
     return lambda: rows / by_hand.send(messages)

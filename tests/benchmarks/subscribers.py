@@ -134,8 +134,11 @@ class Rounds:
 
     def _round(self, *, steps: int, copies: int = 1) -> float:
         ids = [f"order-{number}" for number in range(self.workload.aggregates)]
-        sent = [[(one, step) for one in ids] for step in itertools.islice(self._steps, steps)]
-        batches = [[stored_message(*each) for each in batch] for batch in sent]
+        sent = [
+            [(aggregate_id, step) for aggregate_id in ids]
+            for step in itertools.islice(self._steps, steps)
+        ]
+        batches = [[stored_message(*position) for position in batch] for batch in sent]
         count = steps * len(ids) * self.workload.subscribers
         self.effects.expect(count)
         with self._hold(batches * copies):
@@ -278,5 +281,5 @@ def _kafka_topic() -> Iterator[Lane]:
     try:
         yield Lane(topic=name, group=name, folder="")
     finally:
-        for future in admin.delete_topics([one.topic for one in topics]).values():
+        for future in admin.delete_topics([topic.topic for topic in topics]).values():
             future.result(TIMEOUT_SECONDS)

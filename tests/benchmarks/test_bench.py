@@ -42,7 +42,7 @@ def test_a_ratio_is_the_median_of_the_ratios_within_each_round() -> None:
 
 
 def test_a_percentile_is_one_of_the_values() -> None:
-    values = [float(one) for one in range(100, 0, -1)]
+    values = [float(number) for number in range(100, 0, -1)]
 
     assert [percentile(values, share) for share in (0.0, 0.5, 0.99, 1.0)] == [1, 51, 100, 100]
 

@@ -77,6 +77,6 @@ def _free_memory(name: str, topic: str, group: str) -> None:
 
         with connected() as connection:
             channel = connection.channel()
-            for each in (topic, group, f"{group}-dead-letter"):
-                channel.queue_delete(each)
-                channel.exchange_delete(each)
+            for queue_or_exchange in (topic, group, f"{group}-dead-letter"):
+                channel.queue_delete(queue_or_exchange)
+                channel.exchange_delete(queue_or_exchange)

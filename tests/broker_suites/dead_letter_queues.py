@@ -86,7 +86,7 @@ class DeadLetterQueueTests:
         (unreadable,) = [letter for letter in letters if letter.problem]
         readable = [letter for letter in letters if not letter.problem]
         assert unreadable.payload == b"\x01 no JSON"
-        assert [letter.message_id for letter in readable] == [one.event_id for one in events]
+        assert [letter.message_id for letter in readable] == [event.event_id for event in events]
         self._assert_describes(readable[0], events[0], broker)
         assert f"was dead-lettered to {broker.group}-dead-letter" in caplog.text
         self._assert_looking_changes_nothing(queue, letters)
@@ -97,7 +97,7 @@ class DeadLetterQueueTests:
         set_failures(desk, [events[0], events[1], events[3]], 0)
         progress = []
         assert queue.redrive(ids_of(reversed(letters)), progress.append) == sum(progress) == 3
-        (again,) = [one for one in wait_for_letters(queue, 2) if one.id != unreadable.id]
+        (again,) = [letter for letter in wait_for_letters(queue, 2) if letter.id != unreadable.id]
         assert desk.numbers_done("p-1") == [0, 1]
         assert again.message_id == events[2].event_id
         assert again.id not in ids_of(letters)
@@ -127,7 +127,7 @@ class DeadLetterQueueTests:
                 handler = once(inbox(), name, lambda event, _, desk=desk: desk.handle(event))
                 manager.register_subscriber(name, ParcelSent, handler)
             end = ParcelDesk()
-            manager.register_subscriber("end", ParcelLost, lambda one: end.done.add("end", one))
+            manager.register_subscriber("end", ParcelLost, lambda event: end.done.add("end", event))
             set_failures(desks["message"], from_version_1, ALWAYS)
             set_failures(desks["watermark"], from_version_1[:1], ALWAYS)  # it is passed
             manager.start()

@@ -92,7 +92,7 @@ def _dead_letters(app: Application[sa.Engine]) -> list[Any]:
 def _leave_a_delayed_copy_and_a_dead_letter(service: Service) -> None:
     app = service.application(durable=False, has_delay=True)
 
-    @app.subscriber("late", delivery=Delivery.DELAYED, condition=lambda one: one.number == 1)
+    @app.subscriber("late", delivery=Delivery.DELAYED, condition=lambda event: event.number == 1)
     def late(_: Counted) -> None:
         (service.folder / "too-slow").touch()
 
@@ -136,7 +136,9 @@ class DurableBrokerTests:
         monkeypatch.setattr(Intake, "store", counting)
         with service.with_topics(app):
             manager: Any = app.event_manager
-            messages = [direct_message(one, manager.serializer) for one in (*events, unstorable)]
+            messages = [
+                direct_message(event, manager.serializer) for event in (*events, unstorable)
+            ]
             messages.insert(12, attrs.evolve(messages.pop(), aggregate_type="x" * 300))
             rename("durable_delivery", "unavailable")
             for message in messages:
@@ -146,9 +148,11 @@ class DurableBrokerTests:
             wait_for(lambda: len(handled) >= len(events), _PATIENCE_SECONDS, "all events")
             letters = _dead_letters(app)
 
-        by_aggregate = sorted(handled, key=lambda one: one.aggregate_id)
-        assert [one.number for one in by_aggregate] == sorted(range(24), key=lambda one: one % 4)
-        assert [one.message_id for one in letters] == [unstorable.event_id]
+        by_aggregate = sorted(handled, key=lambda event: event.aggregate_id)
+        assert [event.number for event in by_aggregate] == sorted(
+            range(24), key=lambda number: number % 4
+        )
+        assert [letter.message_id for letter in letters] == [unstorable.event_id]
 
     def test_ordinary_names_arrive_unchanged_and_no_message_forges_a_log_line(
         self, tmp_path, caplog
@@ -237,7 +241,7 @@ class DurableBrokerTests:
                 )
                 recorder.schedule_event("order", "a", event, name="start", after=dt.timedelta())
             wait_for(lambda: bool(seen), _PATIENCE_SECONDS, "the saga's event")
-        assert [(type(one), one.label) for one in seen] == [(Echo, "timeout+echo")]
+        assert [(type(event), event.label) for event in seen] == [(Echo, "timeout+echo")]
 
     @pytest.mark.slow
     @pytest.mark.timeout(300)
@@ -255,13 +259,13 @@ class DurableBrokerTests:
             pytest.skip("the copy was due before the first process had stopped")
         app, handled = service.application(has_delay=True), set()
         app.subscriber("late", event_type=Counted, delay=dt.timedelta(seconds=10))(
-            lambda one: handled.add(("late", one.number))
+            lambda event: handled.add(("late", event.number))
         )
         app.subscriber("prompt", event_type=Counted)(
-            lambda one: handled.add(("prompt", one.number))
+            lambda event: handled.add(("prompt", event.number))
         )
 
         with app:
             assert app.dead_letters is not None
-            assert app.dead_letters.redrive([one.id for one in _dead_letters(app)]) == 1
+            assert app.dead_letters.redrive([letter.id for letter in _dead_letters(app)]) == 1
             wait_for(lambda: handled >= {("late", 1), ("prompt", 2)}, _PATIENCE_SECONDS, "both")

@@ -119,7 +119,11 @@ def _queues(topic):
 
 
 def _bodies(topic):
-    return [orjson.loads(one.body) for it in _queues(topic) for one in it.read(it.offsets())]
+    return [
+        orjson.loads(message.body)
+        for queue in _queues(topic)
+        for message in queue.read(queue.offsets())
+    ]
 
 
 class JavaTopicTests(ForeignTopicTests):
@@ -141,7 +145,7 @@ class JavaTopicTests(ForeignTopicTests):
                         event = Billed(aggregate_id=key, amount=Decimal(1))
                         app.outbox.recorder(connection).record("bill", key, event)
                 wait_for(lambda n=count: len(_bodies(topic)) >= 6 * n, _PATIENCE_SECONDS, "copies")
-            names = sorted(one["name"] for one in _bodies(topic))
+            names = sorted(body["name"] for body in _bodies(topic))
             assert names == sorted(["audit", "mail"] * 3 * count)
 
     @pytest.mark.slow
@@ -165,9 +169,9 @@ class JavaTopicTests(ForeignTopicTests):
             self.send(topic, [orjson.dumps(body | {"name": name}) for name in ("mail", "ledger")])
             for _ in range(2):
                 wait_for(app.dead_letters.search, _PATIENCE_SECONDS, "the dead letter")
-                app.dead_letters.redrive([one.id for one in app.dead_letters.search()])
+                app.dead_letters.redrive([letter.id for letter in app.dead_letters.search()])
             wait_for(lambda: calls == ["e"] * 3, _PATIENCE_SECONDS, "the second redrive")
-        names = sorted(one["realEventName"] for one in _bodies(topic))
+        names = sorted(body["realEventName"] for body in _bodies(topic))
         assert names == ["Bill", "Bill", "redriven:Bill", "redriven:Bill"]
 
     @pytest.mark.slow
@@ -191,7 +195,7 @@ class JavaTopicTests(ForeignTopicTests):
             paid.append(event)
 
         def is_drained():
-            return not any(one.messages for one in app.event_manager.consumer_lag(formats))
+            return not any(lag.messages for lag in app.event_manager.consumer_lag(formats))
 
         app.create_topics()
         with app:
@@ -200,9 +204,11 @@ class JavaTopicTests(ForeignTopicTests):
             assert app.dead_letters.search() == []
 
         orders = [f"order-{number}" for number in range(5)]
-        assert replies == [f"reply {to} {one} []" for to in ("close", "notify") for one in orders]
-        assert sorted(one.aggregate_id for one in paid) == orders
+        assert replies == [
+            f"reply {to} {order} []" for to in ("close", "notify") for order in orders
+        ]
+        assert sorted(event.aggregate_id for event in paid) == orders
         assert {name: getattr(paid[0], name) for name in VALUES} == VALUES
         assert paid[0].occurred_at == dt.datetime(2026, 3, 4, 5, 6, 7, 123456, tzinfo=dt.UTC)
         assert (paid[0].operation_code, paid[0].aggregate_version) == ("PAY", 2)
-        assert [(one.aggregate_id, one.on_hand) for one in stock] == [("tea", 7)]
+        assert [(event.aggregate_id, event.on_hand) for event in stock] == [("tea", 7)]

@@ -35,7 +35,7 @@ def dump(engine, tables):
 
 def _rows(connection, table):
     assigns_ids = table.name in (OUTBOX.name, "durable_delivery")  # again, on insert
-    names = [one.name for one in table.c if not (assigns_ids and one.name == "id")]
+    names = [column.name for column in table.c if not (assigns_ids and column.name == "id")]
     order = ", ".join(column.name for column in table.primary_key)
     query = sa.text(f"SELECT {', '.join(names)} FROM {table.name} ORDER BY {order}")
     rows = connection.execute(query).mappings()

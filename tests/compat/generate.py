@@ -80,7 +80,9 @@ def _tables(release, name):
         if name != "sqlite":
             writers["cdc_rows"] = _cdc_rows
     dialect = "mysql" if name == "mariadb" else name
-    statements = [each for function in functions for each in getattr(adapter, function)(dialect)]
+    statements = [
+        statement for function in functions for statement in getattr(adapter, function)(dialect)
+    ]
     if _is_at_least(release, "0.3.0"):
         from pragmatic_ddd_sqlalchemy.tables import create_statements
         from tests.compat.workflow import Dunning
@@ -96,7 +98,7 @@ def _tables(release, name):
     if _is_at_least(release, "0.5.0"):
         statements += adapter.burst_ddl(dialect)
         writers["burst_rows"] = _burst_rows
-    snapshot = {"ddl": [each.expandtabs(2).splitlines() for each in statements]}
+    snapshot = {"ddl": [statement.expandtabs(2).splitlines() for statement in statements]}
     for key, write in writers.items():
         with restored(name, snapshot["ddl"], {}) as url:
             snapshot[key] = write(url)

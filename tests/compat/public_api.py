@@ -202,21 +202,29 @@ def _signature_text(function):
     except (TypeError, ValueError):
         return ""
     bare = [
-        Parameter(each.name, each.kind, default=each.empty if each.default is each.empty else ...)
-        for each in parameters
-        if not (each.kind is Parameter.KEYWORD_ONLY and each.name.startswith("_"))
+        Parameter(
+            parameter.name,
+            parameter.kind,
+            default=parameter.empty if parameter.default is parameter.empty else ...,
+        )
+        for parameter in parameters
+        if not (parameter.kind is Parameter.KEYWORD_ONLY and parameter.name.startswith("_"))
     ]
     return str(inspect.Signature(bare)).replace("=Ellipsis", "=...")
 
 
 def _accepts(current, released):
     """Try the shortest and the longest released call, by position and by keyword."""
-    named = [each for each in released.parameters.values() if each.kind not in _VARIADIC]
-    required = [each for each in named if each.default is each.empty]
+    named = [
+        parameter for parameter in released.parameters.values() if parameter.kind not in _VARIADIC
+    ]
+    required = [parameter for parameter in named if parameter.default is parameter.empty]
     for given in (required, named):
         for kinds in (_POSITIONAL, _POSITIONAL[:1]):
-            args = [each.name for each in given if each.kind in kinds]
-            kwargs = {each.name: each.name for each in given if each.kind not in kinds}
+            args = [parameter.name for parameter in given if parameter.kind in kinds]
+            kwargs = {
+                parameter.name: parameter.name for parameter in given if parameter.kind not in kinds
+            }
             try:
                 bound = current.bind(*args, **kwargs)
             except TypeError:

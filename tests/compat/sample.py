@@ -73,7 +73,9 @@ def wire_events():
 
 
 def wire_messages():
-    plain, full = (ENCODING.encode(each, aggregate_type="compat.account") for each in wire_events())
+    plain, full = (
+        ENCODING.encode(event, aggregate_type="compat.account") for event in wire_events()
+    )
     return [
         attrs.evolve(plain, headers={}),
         attrs.evolve(full, headers={**full.headers, "previousplace": "3.0", "aggregateepoch": "2"}),

@@ -16,7 +16,7 @@ from tests.support.databases import EVERY_DATABASE
 _ARCHIVE = outbox_archive_table(sa.MetaData())
 
 
-@pytest.fixture(params=[each for each in EVERY_DATABASE if each != "sqlite"])
+@pytest.fixture(params=[database for database in EVERY_DATABASE if database != "sqlite"])
 def url(request):
     snapshot = released("0.2.0", request.param)
     with restored(request.param, snapshot["ddl"], snapshot["cdc_rows"]) as url:

@@ -49,25 +49,25 @@ def sdk_messages(broker):
         v1 = v1_http.CloudEvent(
             {**ATTRIBUTES, "time": TIME.isoformat(), "aggregateversion": "7"}, DATA
         )
-        for each in (
+        for message in (
             kafka.to_binary_event(event),
             kafka.to_structured_event(event),
             v1_kafka.to_binary(v1),
             v1_kafka.to_structured(v1),
         ):
-            yield {"headers": each.headers, "body": each.value.decode()}
+            yield {"headers": message.headers, "body": message.value.decode()}
     if isinstance(broker, RabbitMq):
-        for each in (rabbitmq.to_binary_event(event), rabbitmq.to_structured_event(event)):
+        for message in (rabbitmq.to_binary_event(event), rabbitmq.to_structured_event(event)):
             yield {
-                "headers": each.headers,
-                "properties": {"content_type": each.content_type},
-                "body": each.body.decode(),
+                "headers": message.headers,
+                "properties": {"content_type": message.content_type},
+                "body": message.body.decode(),
             }
-        for each in (amqp.to_binary_event(event), amqp.to_structured_event(event)):
+        for message in (amqp.to_binary_event(event), amqp.to_structured_event(event)):
             yield {
-                "headers": each.application_properties,
-                "properties": {"content_type": each.properties["content-type"]},
-                "body": each.application_data.decode(),
+                "headers": message.application_properties,
+                "properties": {"content_type": message.properties["content-type"]},
+                "body": message.application_data.decode(),
             }
 
 

@@ -18,7 +18,9 @@ def test_released_messages_are_consumed(broker, broker_name):
     eventually(lambda: len(handled) >= 2 * count)
     assert handled == wire_events() * 2 * len(RELEASES)
     assert [origin_of(event) for event in handled[:count]] == wire_messages() * len(RELEASES)
-    assert [origin_of(each).headers.get("redriven") for each in handled[count:]] == ["true"] * count
+    assert [origin_of(event).headers.get("redriven") for event in handled[count:]] == [
+        "true"
+    ] * count
 
 
 def test_current_messages_contain_everything_that_released_ones_did(broker, broker_name):

@@ -23,7 +23,9 @@ def test_a_redriven_dead_letter_is_handled_once(broker):
         delivered.append(event.aggregate_version)
 
     events = [billed("a", version).placed_at(version, 0) for version in (1, 2, 2, 3)]
-    publish(broker.start(consume), [ENCODING.encode(each, aggregate_type="a.b") for each in events])
+    publish(
+        broker.start(consume), [ENCODING.encode(event, aggregate_type="a.b") for event in events]
+    )
     eventually(lambda: 3 in handled and len(broker.read(broker.dead_letters)) >= 2)
 
     failing.clear()

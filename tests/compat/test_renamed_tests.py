@@ -121,7 +121,7 @@ def test_each_former_name_resolves_to_its_test():
     }
 
     for old, new in RENAMED_TESTS:
-        (suite,) = (each for each in suites if new in vars(each))
+        (suite,) = (candidate for candidate in suites if new in vars(candidate))
         assert getattr(suite, old) is getattr(suite, new)
 
 

@@ -49,7 +49,7 @@ def test_a_released_dead_letter_still_blocks_its_aggregate(application):
         *application.store.claim_pending(batch_size=10, lease=dt.timedelta(minutes=5)),
     ]
 
-    assert {each.message.message_id for each in claimed} == {"claimed-1", "pending-1", "retried-1"}
+    assert {row.message.message_id for row in claimed} == {"claimed-1", "pending-1", "retried-1"}
 
 
 def test_ids_continue_after_the_released_segment(application):

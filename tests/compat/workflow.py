@@ -73,7 +73,7 @@ class Workflow:
 
     def outcomes(self):
         with self.app.session() as session:
-            return {one.id: one.outcome for one in session.scalars(sa.select(Dunning))}
+            return {dunning.id: dunning.outcome for dunning in session.scalars(sa.select(Dunning))}
 
 
 def write_rows(url):

@@ -222,7 +222,7 @@ def _use_the_shop(client: httpx.Client) -> str:
     with ThreadPoolExecutor(8) as threads:
         responses = list(threads.map(post_order, ["key"] * 8))
     order = responses[0].json()
-    assert [(each.status_code, each.json()) for each in responses] == [(201, order)] * 8
+    assert [(response.status_code, response.json()) for response in responses] == [(201, order)] * 8
     assert order["lines"] == [{"product": _TEXT, "price": {"amount": "12.50", "currency": "EUR"}}]
     assert post_order("key", product="kettle").status_code == 422
     newer_order = post_order("KEY").json()

@@ -21,7 +21,7 @@ _OFTEN = [f"{when} {verb}" for verb in _VERBS[2:5] for when in ("before", "befor
 _POINTS = (*_STORE_POINTS, "reserved", "stored", "committed", "before send", "send", "after send")
 
 # A moment, a claim's pause, a backoff, more than grace, more than a lease, more than parking.
-_TIMES = tuple(dt.timedelta(seconds=each) for each in (0.01, 0.4, 3, 21, 33, 65, 4000))
+_TIMES = tuple(dt.timedelta(seconds=seconds) for seconds in (0.01, 0.4, 3, 21, 33, 65, 4000))
 _STEPS_BACK = (dt.timedelta(seconds=7), dt.timedelta(hours=1), dt.timedelta(days=30))
 
 _STEPS = (*[TO_THE_END] * 5, 1, 2, 3, 5)

@@ -27,17 +27,17 @@ class Holdings:
 
     def take(self, claimed: Iterable[ClaimedMessage]) -> None:
         """Record new claims. A process that was suspended meanwhile may already have lost them."""
-        for one in claimed:
-            if self._is_in_lease(one) and any(
-                other.still_holds(one.id) for other in self.others if other is not self
+        for claim in claimed:
+            if self._is_in_lease(claim) and any(
+                other.still_holds(claim.id) for other in self.others if other is not self
             ):
-                self.history.breaks(f"{one.message.message_id} is held by two")
-            self._claims[one.id, one.claim_token] = one
-            self._newest[one.message.message_id] = one
+                self.history.breaks(f"{claim.message.message_id} is held by two")
+            self._claims[claim.id, claim.claim_token] = claim
+            self._newest[claim.message.message_id] = claim
 
     def let_go(self, claimed: Iterable[ClaimedMessage]) -> None:
-        for one in claimed:
-            self._claims.pop((one.id, one.claim_token), None)
+        for claim in claimed:
+            self._claims.pop((claim.id, claim.claim_token), None)
 
     def claim_of(self, message: OutboxMessage) -> ClaimedMessage:
         """Return the claim under which a message is being sent."""
@@ -45,10 +45,12 @@ class Holdings:
 
     def still_holds(self, row_id: int) -> bool:
         """Whether it may believe that a row is its own."""
-        return any(one.id == row_id and self._is_in_lease(one) for one in self._claims.values())
+        return any(
+            claim.id == row_id and self._is_in_lease(claim) for claim in self._claims.values()
+        )
 
     def names(self) -> list[str]:
-        return sorted(one.message.message_id for one in self._claims.values())
+        return sorted(claim.message.message_id for claim in self._claims.values())
 
     def _is_in_lease(self, claimed: ClaimedMessage) -> bool:
         return claimed.deadline > self.clock.monotonic() + _ROUNDING_SECONDS

@@ -153,7 +153,7 @@ class SqliteFile:
     def _telling(self, name: str) -> Callable[..., str | float | None]:
         def tell(*arguments: object) -> str | float | None:
             now = self.clock.now().replace(tzinfo=None).isoformat(" ", "milliseconds")
-            given = [now if one == "now" else one for one in arguments]
+            given = [now if argument == "now" else argument for argument in arguments]
             marks = ", ".join("?" * len(given))
             told: tuple[str | float | None]
             told = self._calendar.execute(f"SELECT {name}({marks})", given).fetchone()

@@ -186,12 +186,12 @@ class Process:
         """Store a prefix of each run. The sender learns all results when the call returns."""
         world = self.world
         claims = [[holdings.claim_of(message) for message in run] for run in runs]
-        for one in itertools.chain(*claims):
-            if world.clock.monotonic() + LONGEST_CALL.total_seconds() >= one.deadline:
-                name = one.message.message_id
+        for claimed in itertools.chain(*claims):
+            if world.clock.monotonic() + LONGEST_CALL.total_seconds() >= claimed.deadline:
+                name = claimed.message.message_id
                 world.history.breaks(f"{name} is sent although its lease may end first")
         fates = [list(self._send_run(run)) for run in claims]
-        return [[self._result(*each) for each in run] for run in fates]
+        return [[self._result(*fate_and_message) for fate_and_message in run] for run in fates]
 
     def _send_run(self, run: Sequence[ClaimedMessage]) -> Iterator[tuple[Fate, OutboxMessage]]:
         world = self.world
@@ -204,10 +204,10 @@ class Process:
             is_confirmed = error_of(fate, message) is None and fate is not Fate.NO_RECEIPT
             if fate in _DELIVERED:
                 # If the response is lost, the rest of the run has been stored too.
-                for one in [claimed] if is_confirmed else run[index:]:
-                    world.history.arrive(one.message, one, world.clock.monotonic())
+                for arrived in [claimed] if is_confirmed else run[index:]:
+                    world.history.arrive(arrived.message, arrived, world.clock.monotonic())
                     if fate is Fate.DOUBLED or not is_confirmed:
-                        world.history.lose_answer(one.message)
+                        world.history.lose_answer(arrived.message)
                 if fate is Fate.DOUBLED:
                     world.history.arrive(message, claimed, world.clock.monotonic())
                 self.pause("after send", held=fate is Fate.LATE_ANSWER)
@@ -292,7 +292,7 @@ class Process:
                 self.eager.cancel(reservation)
             return
         self.world.history.commit(messages)
-        self.eager_holdings.take([one.claim for one in stored if one.claim is not None])
+        self.eager_holdings.take([event.claim for event in stored if event.claim is not None])
         self.pause("committed")
         self.eager.announce(stored, reservation)
 

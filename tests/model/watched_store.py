@@ -82,9 +82,9 @@ class WatchedStore(IOutboxStore):
                 self._check_nothing_was_due(
                     [row for row in before if not row.belongs_to(confirmed_token)]
                 )
-            if len({one.taken_over for one in claimed}) > 1:
+            if len({row.taken_over for row in claimed}) > 1:
                 self.history.breaks("a message that was taken over came with others")
-            if any(one.taken_over and one.attempts > 1 for one in claimed) and len(claimed) > 1:
+            if any(row.taken_over and row.attempts > 1 for row in claimed) and len(claimed) > 1:
                 self.history.breaks("a message lapsed twice, and did not come alone")
             return claimed
 
@@ -97,7 +97,7 @@ class WatchedStore(IOutboxStore):
             before = self.outbox.rows()
             claimed = self.outbox.store.claim(ids, lease=lease)
             self._check_claim(claimed, before)
-            if any(one.taken_over for one in claimed):
+            if any(row.taken_over for row in claimed):
                 self.history.breaks("a message was taken from its owner by the eager publisher")
             return claimed
 
@@ -109,7 +109,7 @@ class WatchedStore(IOutboxStore):
         return self._call("unclaimed", lambda: self.outbox.store.unclaimed(ids))
 
     def mark_sent(self, delivered: Sequence[Delivered]) -> int:
-        receipts = {one.claimed.id: one.receipt for one in delivered}
+        receipts = {delivery.claimed.id: delivery.receipt for delivery in delivered}
 
         def expect(row: Row) -> Row:
             return attrs.evolve(
@@ -121,7 +121,7 @@ class WatchedStore(IOutboxStore):
 
         return self._settle(
             "mark_sent",
-            [one.claimed for one in delivered],
+            [delivery.claimed for delivery in delivered],
             lambda: self.outbox.store.mark_sent(delivered),
             expect,
         )
@@ -135,7 +135,7 @@ class WatchedStore(IOutboxStore):
         return self._settle("release", claimed, lambda: self.outbox.store.release(claimed), expect)
 
     def retry_later(self, failed: Sequence[FailedTry]) -> int:
-        tries = {one.claimed.id: one for one in failed}
+        tries = {failure.claimed.id: failure for failure in failed}
 
         def expect(row: Row) -> Row:
             return attrs.evolve(
@@ -146,20 +146,20 @@ class WatchedStore(IOutboxStore):
 
         return self._settle(
             "retry_later",
-            [one.claimed for one in failed],
+            [failure.claimed for failure in failed],
             lambda: self.outbox.store.retry_later(failed),
             expect,
         )
 
     def mark_failed(self, failed: Sequence[FailedTry]) -> int:
-        tries = {one.claimed.id: one for one in failed}
+        tries = {failure.claimed.id: failure for failure in failed}
 
         def expect(row: Row) -> Row:
             return attrs.evolve(_failed_once_more(row, tries[row.id]), status=OutboxStatus.FAILED)
 
         return self._settle(
             "mark_failed",
-            [one.claimed for one in failed],
+            [failure.claimed for failure in failed],
             lambda: self.outbox.store.mark_failed(failed),
             expect,
         )
@@ -218,13 +218,13 @@ class WatchedStore(IOutboxStore):
     def _check_claim(self, claimed: Sequence[ClaimedMessage], before: Sequence[Row]) -> None:
         now = self.clock.now()
         rows = {row.id: row for row in before}
-        for one in claimed:
-            name, row = one.message.message_id, rows[one.id]
+        for claim in claimed:
+            name, row = claim.message.message_id, rows[claim.id]
             if row.claim_token is not None and row.due_at > now + _ROUNDING:
                 self.history.breaks(f"{name} was claimed while another one owned it")
             if not row.is_open or (row.due_at > now + _ROUNDING and row.failures):
                 self.history.breaks(f"{name} was claimed, and was not due: {row}")
-            self.history.claim(one, self.clock.monotonic())
+            self.history.claim(claim, self.clock.monotonic())
         self.history.observe(self.outbox.rows())
 
     def _check_nothing_was_due(self, before: Sequence[Row]) -> None:
@@ -243,7 +243,7 @@ class WatchedStore(IOutboxStore):
         before: Sequence[Row],
         expect: Callable[[Row], Row],
     ) -> None:
-        tokens: Mapping[int, str] = {one.id: one.claim_token for one in claimed}
+        tokens: Mapping[int, str] = {row.id: row.claim_token for row in claimed}
         after = {row.id: row for row in self.outbox.rows()}
         for row in before:
             is_mine = row.belongs_to(tokens.get(row.id))

@@ -43,7 +43,7 @@ def services(names: Iterable[str] = ()) -> list[Service]:
 
     Without a name, return those that the tests need, and the others only if they are running.
     """
-    wanted = [one for name in names for one in _TOGETHER.get(name, (name,))]
+    wanted = [member for name in names for member in _TOGETHER.get(name, (name,))]
     if not wanted:
         wanted = [server.name for server in _SERVERS]
         wanted += [server.name for server in _ON_REQUEST if service(server.name).process]

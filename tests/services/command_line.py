@@ -98,19 +98,19 @@ def _run_with_dependencies(
 
 
 def _stop(chosen: Sequence[Service]) -> bool:
-    return _run_concurrently([_Task(one.name, one.stop, "down") for one in chosen])
+    return _run_concurrently([_Task(service.name, service.stop, "down") for service in chosen])
 
 
 def _kill(chosen: Sequence[Service]) -> bool:
-    return _run_concurrently([_Task(one.name, one.kill, "down") for one in chosen])
+    return _run_concurrently([_Task(service.name, service.kill, "down") for service in chosen])
 
 
 def _status(chosen: Sequence[Service]) -> bool:
-    states = [one.state for one in chosen]
-    for one, state in zip(chosen, states, strict=True):
-        process = one.process
-        line = f"{one.name:16} {state:8} {process.pid if process else '-':>8}  {one.url}"
-        port = one.taken_port if state is ServiceState.TAKEN else None
+    states = [service.state for service in chosen]
+    for service, state in zip(chosen, states, strict=True):
+        process = service.process
+        line = f"{service.name:16} {state:8} {process.pid if process else '-':>8}  {service.url}"
+        port = service.taken_port if state is ServiceState.TAKEN else None
         print(line if port is None else f"{line}  port {port.number} is in use by {port.owner()}")
     return all(state is ServiceState.UP for state in states)
 

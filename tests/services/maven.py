@@ -38,7 +38,9 @@ def fetch(directory: Path, *, artifacts: Iterable[str], log: Path) -> None:
     """
     project = directory / "pom.xml"
     project.write_text(
-        _PROJECT.format(dependencies="\n".join(_dependency(*one.split(":")) for one in artifacts))
+        _PROJECT.format(
+            dependencies="\n".join(_dependency(*artifact.split(":")) for artifact in artifacts)
+        )
     )
     options = ["-DincludeScope=runtime", f"-DoutputDirectory={directory}"]
     with exclusive(STATE / "maven"):

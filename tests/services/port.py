@@ -123,8 +123,8 @@ def _keepers(numbers: range) -> list[socket.socket]:
         try:
             keeper.bind((HOST, number))
         except OSError:
-            for each in keepers:
-                each.close()
+            for opened in keepers:
+                opened.close()
             return []
         keeper.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     return keepers

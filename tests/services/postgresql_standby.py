@@ -58,7 +58,7 @@ class ReplicatedPostgreSql:
     def url(self) -> str:
         """A SQLAlchemy URL that connects to whichever server accepts writes."""
         servers = (self.primary, self.standby)
-        hosts = "&".join(f"host={one.server.ports[0].address}" for one in servers)
+        hosts = "&".join(f"host={node.server.ports[0].address}" for node in servers)
         return f"postgresql+psycopg://postgres@/postgres?{hosts}&target_session_attrs=read-write"
 
     def cut_off(self) -> None:

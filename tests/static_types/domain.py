@@ -59,7 +59,7 @@ class Invoice(AggregateRoot, name="types.invoice"):
 
 def rules_and_logic_fit_the_aggregate(work: IUnitOfWork, commands: ICommandExecutor) -> None:
     order, invoice = Order(id="o1", cents=1), Invoice(id=1)
-    work.register(order, rule=RULES, logic=lambda one: assert_type(one, Order))
+    work.register(order, rule=RULES, logic=lambda aggregate: assert_type(aggregate, Order))
     work.register(invoice, rule=RULES)  # type: ignore[misc]
     assert_type(commands.execute(order, rule=RULES), Order)
     assert_type(commands.execute(lambda work: work.get(Order, "o1"), rule=RULES), Order)

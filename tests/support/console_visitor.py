@@ -59,4 +59,4 @@ def dead_letter(store, message_id, *, error="refused", **message):
 
 
 def statuses(store, *message_ids):
-    return [store.find(one).status for one in message_ids]
+    return [store.find(message_id).status for message_id in message_ids]

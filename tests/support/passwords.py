@@ -26,8 +26,8 @@ def assert_hidden(password: str, *shown: object) -> None:
     """Assert that no part of a generated password is in these objects or their exception chains."""
     parts = re.findall(rf"zq[{_LETTERS}]{{4}}|41\d\d\d", password)
     assert parts
-    for each in shown:
-        text = f"{each} {each!r}"
+    for inspected in shown:
+        text = f"{inspected} {inspected!r}"
         assert not [part for part in parts if part in text], f"{password!r} is revealed by {text}"
-        if isinstance(each, BaseException):
-            assert_hidden(password, *filter(None, (each.__cause__, each.__context__)))
+        if isinstance(inspected, BaseException):
+            assert_hidden(password, *filter(None, (inspected.__cause__, inspected.__context__)))

@@ -83,7 +83,9 @@ def test_parts_select_their_folders_and_nothing_else():
 
 
 def test_each_rocketmq_client_runs_in_its_own_environment():
-    pythons = {each.name: each.command[0] for each in select_suites(["rocketmq", "rocketmq_grpc"])}
+    pythons = {
+        suite.name: suite.command[0] for suite in select_suites(["rocketmq", "rocketmq_grpc"])
+    }
 
     assert pythons == {"rocketmq": sys.executable, "rocketmq_grpc": str(servers.grpc_python())}
 

@@ -63,7 +63,7 @@ def test_the_wheel_holds_the_consoles_templates_and_stylesheet(wheel: Path) -> N
     files = [*folder.glob("*_console/templates/*"), *folder.glob("*_console/static/*")]
 
     assert files
-    assert {str(one.relative_to(folder)) for one in files} <= set(_names_in(wheel))
+    assert {str(path.relative_to(folder)) for path in files} <= set(_names_in(wheel))
 
 
 def test_the_wheel_carries_its_licence(wheel: Path) -> None:
@@ -83,7 +83,9 @@ def test_the_import_rules_know_every_adapter(pyproject: dict[str, Any]) -> None:
     assert rules["root_packages"] == ["pragmatic_ddd", *_ADAPTERS]
     above_the_adapters = {f"pragmatic_ddd_{name}" for name in ("app", "cli", "console", "pytest")}
     other_layers = {*above_the_adapters, "pragmatic_ddd_cdc", "pragmatic_ddd_rocketmq_remoting"}
-    assert independence["modules"] == [one for one in _ADAPTERS if one not in other_layers]
+    assert independence["modules"] == [
+        adapter for adapter in _ADAPTERS if adapter not in other_layers
+    ]
 
 
 def test_the_extra_all_includes_every_compatible_extra(pyproject: dict[str, Any]) -> None:

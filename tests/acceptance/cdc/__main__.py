@@ -73,7 +73,7 @@ def main() -> int:
             failed = True
             _print_failure(name, problems)
     if runs := [report[name] for name in _SKIPS if name in report]:
-        totals = {key: sum(one[key] for one in runs) for key in ("skipped", "lost")}
+        totals = {key: sum(figures[key] for figures in runs) for key in ("skipped", "lost")}
         report["skipped_by_connector"] = {"runs": len(runs)} | totals
         print(f"skipped_by_connector: {report['skipped_by_connector']}")
     _REPORT.write_text(json.dumps(report, indent=2) + "\n")

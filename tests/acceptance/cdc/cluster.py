@@ -43,7 +43,7 @@ class Cluster:
             tasks = self._request("GET", "status")["tasks"]
         except urllib.error.HTTPError:  # the status is not stored yet, or the workers rebalance
             return None
-        running = {f"http://{one['worker_id']}" for one in tasks if one["state"] == "RUNNING"}
+        running = {f"http://{task['worker_id']}" for task in tasks if task["state"] == "RUNNING"}
         return next((worker for worker in self.workers if worker.url in running), None)
 
     def stop_connector(self) -> None:
@@ -60,7 +60,7 @@ class Cluster:
         self._request("PATCH", "offsets", {"offsets": [entry]})
 
     def _request(self, method: str, action: str, body: object = None) -> dict:
-        worker = next(one for one in self.workers if one.process)
+        worker = next(candidate for candidate in self.workers if candidate.process)
         url = f"{worker.url}/connectors/{self.shop.name}/{action}"
         data = None if body is None else json.dumps(body).encode()
         headers = {"Content-Type": "application/json"}

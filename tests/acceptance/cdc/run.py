@@ -151,7 +151,7 @@ def running(database: str, folder: Path, *, workers: int) -> Iterator[Run]:
         stack.callback(app.store.close)
         Base.metadata.create_all(app.engine)
         with app.session() as session:
-            session.add_all(Order(id=one, steps=0) for one in HOT_ORDERS)
+            session.add_all(Order(id=order_id, steps=0) for order_id in HOT_ORDERS)
             session.commit()
         app.create_topics(queues=PARTITIONS, replication=1)
         topic = stack.enter_context(contextlib.closing(Topic(shop.name, shop.group)))

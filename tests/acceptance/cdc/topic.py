@@ -60,17 +60,19 @@ class Topic:
     def is_consumed(self) -> bool:
         """Return whether the group has committed every record, including duplicates."""
         committed = _retry(lambda: self._consumer.committed(self._partitions, timeout=10))
-        return sum(max(0, one.offset) for one in committed) >= self.size()
+        return sum(max(0, partition.offset) for partition in committed) >= self.size()
 
     def skip_all(self) -> None:
         """Move the group, which must have no members, to the end of the topic."""
         ends = zip(self._partitions, self._ends(), strict=True)
-        offsets = [TopicPartition(one.topic, one.partition, end) for one, end in ends]
+        offsets = [
+            TopicPartition(partition.topic, partition.partition, end) for partition, end in ends
+        ]
         self._consumer.commit(offsets=offsets, asynchronous=False)
 
     def _ends(self) -> list[int]:
         offsets = self._consumer.get_watermark_offsets
-        return _retry(lambda: [offsets(one, timeout=10)[1] for one in self._partitions])
+        return _retry(lambda: [offsets(partition, timeout=10)[1] for partition in self._partitions])
 
 
 def _retry(request: Callable[[], list]) -> list:

@@ -68,7 +68,7 @@ def main() -> int:
 
 
 def _run_pairs(brokers: list[str], report: Report) -> list[str]:
-    needed = [name for one in brokers for name in broker(one).services]
+    needed = [name for broker_name in brokers for name in broker(broker_name).services]
     for service in services(["postgresql", "mariadb", *needed]):
         service.start()
     problems: list[str] = []
@@ -101,7 +101,7 @@ def _run_web(report: Report) -> list[str]:
 def _run_durable(report: Report) -> list[str]:
     from tests.acceptance.faults.durable.part import broker_cases  # slow to import
 
-    needed = [name for one in NAMES for name in broker(one).services]
+    needed = [name for broker_name in NAMES for name in broker(broker_name).services]
     for service in services(["postgresql", "mariadb", *needed]):
         service.start()
 
@@ -117,7 +117,7 @@ def _run_durable(report: Report) -> list[str]:
     # The others run while RocketMQ's consumer waits for a killed member's locks to expire.
     with ThreadPoolExecutor(2) as pool:
         runs = report[_DURABLE] = dict(zip(NAMES, pool.map(run, NAMES), strict=True))
-    return [f"{_DURABLE} {problem}" for one in runs.values() for problem in one["problems"]]
+    return [f"{_DURABLE} {problem}" for figures in runs.values() for problem in figures["problems"]]
 
 
 def _run_checkout(report: Report) -> list[str]:

@@ -41,7 +41,7 @@ def _wait_for_consumer(wiring: Wiring, part: Part) -> None:
     deadline = time.monotonic() + PROBE_DEADLINE_SECONDS
     for n in range(PROBES):
         _probe(wiring, n, deadline)
-    while len({one.event_id for one in arrivals(part.received_log, kind="Probe")}) < PROBES:
+    while len({arrival.event_id for arrival in arrivals(part.received_log, kind="Probe")}) < PROBES:
         if time.monotonic() > deadline:
             raise TimeoutError("the consumer was not assigned its queues")
         time.sleep(0.1)

@@ -112,10 +112,14 @@ def _run(name: str, *, quick: bool) -> Figures:
 
 def _show(name: str, figures: Figures, seconds: float) -> None:
     """Print the numeric figures, one row for each database, server or run."""
-    rows = figures if all(isinstance(one, dict) for one in figures.values()) else {"": figures}
+    rows = (
+        figures if all(isinstance(figure, dict) for figure in figures.values()) else {"": figures}
+    )
     rows = {**figures.get("by_run", {}), **rows}
     numbers = {
-        title: {column: str(one) for column, one in row.items() if isinstance(one, int | float)}
+        title: {
+            column: str(figure) for column, figure in row.items() if isinstance(figure, int | float)
+        }
         for title, row in rows.items()
     }
     widths = {column: len(column) + 2 for row in numbers.values() for column in row}

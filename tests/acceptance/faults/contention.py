@@ -145,7 +145,7 @@ class _Crowd:
 
     def _figures(self, problems: list[str]) -> Contention:
         verdict, arrived = judge(self.stage, self.stage.journal), copies(self.stage.journal)
-        notes = [one for one in self.stage.diary.read() if one.what == "counted"]
+        notes = [note for note in self.stage.diary.read() if note.what == "counted"]
         return Contention(
             events=verdict.events,
             lost=verdict.lost,
@@ -155,7 +155,7 @@ class _Crowd:
             errors=verdict.errors + len(problems),
             problems=problems,
             two_relays_hot_1_vs_one=0.0,
-            lost_races=sum(json.loads(one.text)["lost_races"] for one in notes),
+            lost_races=sum(json.loads(note.text)["lost_races"] for note in notes),
             events_per_second=_rate(arrived),
         )
 

@@ -69,7 +69,7 @@ class Diary:
     def counts(self, name: str) -> int:
         """Return the sum of what processes have counted under that name."""
         counted = [json.loads(note.text) for note in self.read() if note.what == "counted"]
-        return sum(one.get(name, 0) for one in counted)
+        return sum(counts.get(name, 0) for counts in counted)
 
     def read(self) -> list[Note]:
         if not self.path.exists():

@@ -136,15 +136,17 @@ def run(*, quick: bool, folder: Path, broker_port: int) -> dict[str, object]:
     }
     first = results[_REFUSED.name]
     return {
-        "events": sum(one.events for one in results.values()),
-        "overtaken": sum(one.overtaken for one in results.values()),
-        "lost": sum(one.lost for one in results.values()),
-        "waited_for_grace": sum(one.waited_for_grace for one in results.values()),
+        "events": sum(result.events for result in results.values()),
+        "overtaken": sum(result.overtaken for result in results.values()),
+        "lost": sum(result.lost for result in results.values()),
+        "waited_for_grace": sum(result.waited_for_grace for result in results.values()),
         "latency_p50_ms": first.latency_p50_ms,
         "latency_p99_ms": first.latency_p99_ms,
-        "duplicates_outside_window": sum(one.duplicates_outside_window for one in results.values()),
-        "errors": sum(one.errors for one in results.values()),
-        "variants": {name: attrs.asdict(one) for name, one in results.items()},
+        "duplicates_outside_window": sum(
+            result.duplicates_outside_window for result in results.values()
+        ),
+        "errors": sum(result.errors for result in results.values()),
+        "variants": {name: attrs.asdict(result) for name, result in results.items()},
     }
 
 
@@ -193,11 +195,11 @@ class _Run:
     def _figures(self, stage: Stage, problems: list[str]) -> EagerOrdered:
         verdict, notes = judge(stage, stage.journal), stage.diary.read()
         made = journeys(stage, stage.journal)
-        percentiles = statistics.quantiles([one.seconds for one in made], n=100)
+        percentiles = statistics.quantiles([journey.seconds for journey in made], n=100)
         grace = _GRACE.total_seconds()
 
         def noted(what: str) -> int:
-            return sum(len(one.event_ids) for one in notes if one.what == what)
+            return sum(len(note.event_ids) for note in notes if note.what == what)
 
         return EagerOrdered(
             events=verdict.events,
@@ -207,7 +209,7 @@ class _Run:
             errors=verdict.errors + verdict.phantoms + len(problems),
             problems=problems,
             waited_for_grace=len(waited_without_need(made, notes, grace)),
-            later_than_grace=sum(one.seconds > grace for one in made),
+            later_than_grace=sum(journey.seconds > grace for journey in made),
             refused=noted("refused"),
             unconfirmed=noted("unconfirmed"),
             left_to_relay=noted("left_to_relay"),

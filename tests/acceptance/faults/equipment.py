@@ -60,7 +60,7 @@ class WatchedEager(EagerOutboxPublisher):
         left_before = self.metrics.left_by_this_thread
         super().announce(stored, reservation)
         if self.metrics.left_by_this_thread > left_before:
-            self.metrics.diary.left_to_relay(one.message.message_id for one in stored)
+            self.metrics.diary.left_to_relay(event.message.message_id for event in stored)
         self.failpoints.fire("hand-off.after")
 
 

@@ -60,7 +60,8 @@ class HotDrain:
         for _ in range(_ROUNDS):
             for relays, measured in rates.items():
                 measured.append(self._drain(relays))
-        one, two = statistics.median(rates[1]), statistics.median(rates[2])
+        rate_of_one = statistics.median(rates[1])
+        rate_of_two = statistics.median(rates[2])
         return Drained(
             events=sum(verdict.events for verdict in self._verdicts),
             lost=sum(verdict.lost for verdict in self._verdicts),
@@ -69,7 +70,7 @@ class HotDrain:
             overtaken=sum(verdict.overtaken for verdict in self._verdicts),
             errors=sum(verdict.errors for verdict in self._verdicts) + len(self._problems),
             problems=self._problems,
-            two_against_one=two / one if one else 0.0,
+            two_against_one=rate_of_two / rate_of_one if rate_of_one else 0.0,
         )
 
     def _drain(self, count: int) -> float:

@@ -45,7 +45,7 @@ def run(*, quick, folder):
     step = _QUICK_STEP if quick else 1
     figures = {name: run_on(name, step=step, folder=folder) for name in DATABASES}
     totals = {
-        key: sum(one[key] for one in figures.values())
+        key: sum(counts[key] for counts in figures.values())
         for key in ("runs", "committed", "lost", "phantoms")
     }
     return totals | figures
@@ -171,10 +171,12 @@ def _measure(shop, step):
     events = collections.Counter(order_id for _, order_id, *_ in shop.places())
     return {
         "runs": len(interrupted),
-        "committed": sum(paid[one] for one in interrupted),
-        "lost": sum(events[one] < paid[one] for one in paid),
-        "phantoms": sum(events[one] > paid[one] for one in paid),
-        "failed_at": [line for one, line in interrupted.items() if events[one] != paid[one]],
+        "committed": sum(paid[order_id] for order_id in interrupted),
+        "lost": sum(events[order_id] < paid[order_id] for order_id in paid),
+        "phantoms": sum(events[order_id] > paid[order_id] for order_id in paid),
+        "failed_at": [
+            line for order_id, line in interrupted.items() if events[order_id] != paid[order_id]
+        ],
     }
 
 

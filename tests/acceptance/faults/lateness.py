@@ -70,16 +70,19 @@ def waited_without_need(
         for event_id in note.event_ids if note.what in _TROUBLES else ():
             troubled_at.setdefault(event_id, note.at)
     hindrances: dict[str, list[Journey]] = defaultdict(list)
-    for one in made:
-        if one.event_id in troubled_at:
-            hindrances[one.aggregate_id].append(one)
+    for journey in made:
+        if journey.event_id in troubled_at:
+            hindrances[journey.aggregate_id].append(journey)
 
-    def free_since(one: Journey) -> float:
+    def free_since(journey: Journey) -> float:
         ends = [
-            min(other.arrived_at, one.arrived_at)
-            for other in hindrances[one.aggregate_id]
-            if other.stored_at <= one.stored_at and troubled_at[other.event_id] <= one.arrived_at
+            min(other.arrived_at, journey.arrived_at)
+            for other in hindrances[journey.aggregate_id]
+            if other.stored_at <= journey.stored_at
+            and troubled_at[other.event_id] <= journey.arrived_at
         ]
-        return max([one.stored_at, *ends])
+        return max([journey.stored_at, *ends])
 
-    return [one for one in made if one.arrived_at - free_since(one) > longest_seconds]
+    return [
+        journey for journey in made if journey.arrived_at - free_since(journey) > longest_seconds
+    ]

@@ -24,10 +24,10 @@ def late_recoveries(report: Mapping[str, Any]) -> list[str]:
     This violates only the time limit of G3, and can also be caused by a busy machine.
     """
     return [
-        f"{part}.{database}.{name} is {one[name]}, above {one['recovery_allowed_s']}"
+        f"{part}.{database}.{name} is {figures[name]}, above {figures['recovery_allowed_s']}"
         for part, name in (("kill", "recovery_max_s"), ("restart", "recovery_s"))
-        for database, one in report.get(part, {}).items()
-        if name in one and one[name] > one["recovery_allowed_s"]
+        for database, figures in report.get(part, {}).items()
+        if name in figures and figures[name] > figures["recovery_allowed_s"]
     ]
 
 
@@ -41,13 +41,13 @@ def _nonzero(path: str, figures: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _others(report: Mapping[str, Any]) -> Iterator[str]:
-    for database, one in report.get("contention", {}).items():
-        if one["duplicates"]:
-            yield f"contention.{database}.duplicates is {one['duplicates']}, not 0"
-        if one["two_relays_hot_1_vs_one"] < 0.5:
+    for database, figures in report.get("contention", {}).items():
+        if figures["duplicates"]:
+            yield f"contention.{database}.duplicates is {figures['duplicates']}, not 0"
+        if figures["two_relays_hot_1_vs_one"] < 0.5:
             yield (
                 f"contention.{database}.two_relays_hot_1_vs_one is "
-                f"{one['two_relays_hot_1_vs_one']}, below 0.5"
+                f"{figures['two_relays_hot_1_vs_one']}, below 0.5"
             )
     outage = report.get("outage", {"rows": 0, "sent_after": 0})
     if outage["sent_after"] != outage["rows"]:

@@ -34,8 +34,8 @@ def run(*, quick):
             with outbox_database(engine()) as database:
                 scenarios[f"{name}.{moment}"] = dict(play(database, moment, config))
     figures = Figures("silent_database")
-    figures["lost"] = sum(one["lost"] for one in scenarios.values())
-    figures["recovery_s"] = max(one["recovery_s"] for one in scenarios.values())
+    figures["lost"] = sum(result["lost"] for result in scenarios.values())
+    figures["recovery_s"] = max(result["recovery_s"] for result in scenarios.values())
     figures["recovery_allowed_s"] = lease.total_seconds()
     figures.expect_at_most("recovery_s", lease.total_seconds())
     return {**figures, "scenarios": scenarios}
@@ -61,7 +61,7 @@ def play(database, moment, config):
             figures["recovery_s"] = round(time.monotonic() - started, 2)
         figures["silenced"] = gate.dropped
         figures["leaked_connections"] = store.engine.pool.checkedout()
-    arrived = list({one.message_id: one for one in publisher.delivered}.values())
+    arrived = list({message.message_id: message for message in publisher.delivered}.values())
     figures["lost"] = _EVENTS - len(arrived)
     figures["unsent"] = _unsent(direct)
     figures["overtaken"] = sum(

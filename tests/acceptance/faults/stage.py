@@ -96,7 +96,7 @@ class Stage:
     def open_accounts(self, accounts: Iterable[str], *, moves: int = 0) -> None:
         """Create the accounts in advance, so that writers do not race to create them."""
         table, _ = self.tables()
-        rows = [{"id": one, "version": moves + 1, "moves": moves} for one in accounts]
+        rows = [{"id": account_id, "version": moves + 1, "moves": moves} for account_id in accounts]
         with self.judges_engine().begin() as connection:
             connection.execute(table.insert(), rows)
 

@@ -53,7 +53,7 @@ def judge(stage: Stage, journal: Path, *, killed: Sequence[int] = ()) -> Verdict
     notes = stage.diary.read()
     seen = tally(arrived)
     committed, unpaired = _committed(stage)
-    ids = {one.event_id for one in arrived}
+    ids = {arrival.event_id for arrival in arrived}
     return Verdict(
         events=len(committed),
         lost=len(committed - ids),
@@ -84,7 +84,7 @@ def unexcused(arrived: Sequence[Copy], notes: Sequence[Note], killed: Sequence[i
 
     def was_late(sent: Copy, now: float) -> bool:
         held = claims[sent.sender, sent.event_id]
-        until = [one.until for one in held if one.at <= sent.at]
+        until = [claim.until for claim in held if claim.at <= sent.at]
         return sent.sender in late and bool(until) and until[-1] <= now
 
     def is_unknown(sent: Copy, now: float) -> bool:
@@ -98,7 +98,7 @@ def unexcused(arrived: Sequence[Copy], notes: Sequence[Note], killed: Sequence[i
     for copy in arrived:
         first = before.get(copy.event_id)
         if first is not None and not (
-            is_unknown(first, copy.at) or any(was_late(one, copy.at) for one in (first, copy))
+            is_unknown(first, copy.at) or any(was_late(send, copy.at) for send in (first, copy))
         ):
             found.append(copy)
         before[copy.event_id] = copy
@@ -121,6 +121,6 @@ def _committed(stage: Stage) -> tuple[set[str], int]:
             stored_of[aggregate_id].add(message_id)
         query = sa.select(accounts.c.id, accounts.c.moves)
         moves = {row.id: row.moves for row in connection.execute(query)}
-    unpaired = sum(abs(moves.get(one, 0) - len(ids)) for one, ids in stored_of.items())
-    unpaired += sum(count for one, count in moves.items() if one not in stored_of)
-    return {one for ids in stored_of.values() for one in ids}, unpaired
+    unpaired = sum(abs(moves.get(account, 0) - len(ids)) for account, ids in stored_of.items())
+    unpaired += sum(count for account, count in moves.items() if account not in stored_of)
+    return {event_id for ids in stored_of.values() for event_id in ids}, unpaired

@@ -108,7 +108,7 @@ class WatchedStore(SqlAlchemyOutboxStore):
     ) -> list[StoredMessage]:
         self.failpoints.fire("insert.before")
         stored = super().store_in(connection, messages, reservation)
-        self._note([one.claim for one in stored if one.claim is not None])
+        self._note([event.claim for event in stored if event.claim is not None])
         self.failpoints.fire("insert.after")
         return stored
 
@@ -190,8 +190,8 @@ class WatchedStore(SqlAlchemyOutboxStore):
 
     def _note(self, claimed: list[ClaimedMessage]) -> list[ClaimedMessage]:
         if claimed:
-            ids = [one.message.message_id for one in claimed]
-            self.diary.claimed(ids, min(one.deadline for one in claimed))
+            ids = [row.message.message_id for row in claimed]
+            self.diary.claimed(ids, min(row.deadline for row in claimed))
         return claimed
 
     def _before_commit(self, connection: sa.Connection) -> None:

@@ -53,10 +53,12 @@ def _chosen(guards: list[Guard]) -> list[Guard]:
     )
     wanted = parser.parse_args().wanted
     for words in wanted:
-        if not any(_is_meant(one, words) for one in guards):
-            known = "\n".join(f"  {one.promise:4}{one.guard}" for one in guards)
+        if not any(_is_meant(guard, words) for guard in guards):
+            known = "\n".join(f"  {guard.promise:4}{guard.guard}" for guard in guards)
             parser.error(f"no guard is called {words!r}; available guards:\n{known}")
-    return [one for one in guards if not wanted or any(_is_meant(one, each) for each in wanted)]
+    return [
+        guard for guard in guards if not wanted or any(_is_meant(guard, words) for words in wanted)
+    ]
 
 
 def _is_meant(guard: Guard, words: str) -> bool:

@@ -33,7 +33,7 @@ class Guard:
 
     @classmethod
     def all(cls) -> list[Self]:
-        return [cls(**one) for one in tomllib.loads(LIST.read_text())["guard"]]
+        return [cls(**fields) for fields in tomllib.loads(LIST.read_text())["guard"]]
 
     @property
     def row(self) -> str:

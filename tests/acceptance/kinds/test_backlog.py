@@ -76,10 +76,10 @@ def test_labels_do_not_grow_with_the_messages(count: int) -> None:
     store, publisher, metrics = InMemoryOutboxStore(), ScriptedPublisher(), CountingMetrics()
     stored = [a_message(of=str(number)) for number in range(3 * count)]
     store.store(stored)
-    for one in stored[:count]:
-        publisher.on(one.message_id, rejects())
-    for one in stored[count : 2 * count]:
-        publisher.on(one.message_id, fails())
+    for message in stored[:count]:
+        publisher.on(message.message_id, rejects())
+    for message in stored[count : 2 * count]:
+        publisher.on(message.message_id, fails())
     relay = OutboxRelay(store=store, publisher=publisher, metrics=metrics)
 
     relay.run_once()

@@ -119,7 +119,7 @@ def test_a_second_claimer_gets_other_rows_while_the_first_is_claiming(
     with read_committed.connect() as connection:
         first = {row[0] for row in statement.execute(connection, {"limit": 5, "confirmed": ""})}
 
-        second = {one.id for one in store.claim_pending(batch_size=5, lease=A_MINUTE)}
+        second = {row.id for row in store.claim_pending(batch_size=5, lease=A_MINUTE)}
 
         connection.rollback()
     assert len(first) == len(second) == 5

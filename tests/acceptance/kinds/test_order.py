@@ -70,9 +70,9 @@ def test_two_relays_send_the_commits_of_one_aggregate_in_order(
     stored = threading.Event()
 
     def relay() -> None:
-        one = OutboxRelay(store=store, publisher=publisher, config=config)
+        outbox_relay = OutboxRelay(store=store, publisher=publisher, config=config)
         while time.monotonic() < end:
-            one.run_once()
+            outbox_relay.run_once()
             if stored.is_set() and len(publisher.delivered) >= len(names):
                 return
 
@@ -81,8 +81,8 @@ def test_two_relays_send_the_commits_of_one_aggregate_in_order(
         for version, name in enumerate(names, 1):
             store.store([a_message(name, of="hot", version=version)])
         stored.set()
-        for one in relays:
-            one.result()
+        for future in relays:
+            future.result()
 
     assert publisher.delivered_ids() == names
 

@@ -133,13 +133,13 @@ def test_a_sender_that_resumes_after_its_lease_changes_nothing(
         virtual.pass_time(CONFIG.lease + A_SECOND)
         while relay_b.run_once().sent:
             pass
-        before = [_row(store, one.message_id) for one in stored]
+        before = [_row(store, message.message_id) for message in stored]
 
         gate.set()
         lost = late_round.result(DEADLINE.total_seconds()).lost
 
-    assert [_row(store, one.message_id) for one in stored] == before
-    assert {one.status for one in before} == {OutboxStatus.SENT}
+    assert [_row(store, message.message_id) for message in stored] == before
+    assert {row.status for row in before} == {OutboxStatus.SENT}
     assert lost == len(stored) == metrics.count("lease_lost", path=PublishPath.RELAY)
     assert [message.message_id for message in slow.tried] == ["m1"]  # the lease of m2 had expired
 
@@ -162,25 +162,25 @@ def test_a_row_is_either_updated_by_its_late_owner_or_taken_over(database: Outbo
 
     def settle() -> set[int]:
         begin.wait()
-        return {one.id for one in late if store.mark_sent(delivered(one))}
+        return {row.id for row in late if store.mark_sent(delivered(row))}
 
     def take_over() -> set[int]:
         begin.wait()
         taken: set[int] = set()
         while batch := store.claim_pending(batch_size=rows, lease=seconds(600)):
-            taken |= {one.id for one in batch}
+            taken |= {row.id for row in batch}
         return taken
 
     with ThreadPoolExecutor(2) as pool:
         settling, taking = pool.submit(settle), pool.submit(take_over)
         settled, taken = settling.result(), taking.result()
-    taken |= {one.id for one in store.claim_pending(batch_size=rows, lease=seconds(600))}
+    taken |= {row.id for row in store.claim_pending(batch_size=rows, lease=seconds(600))}
 
     assert not settled & taken
     assert store.backlog().processing == len(taken)
     while batch := store.claim_pending(batch_size=rows, lease=seconds(600)):
-        taken |= {one.id for one in batch}
-    assert settled | taken == {one.id for one in late}
+        taken |= {row.id for row in batch}
+    assert settled | taken == {row.id for row in late}
 
 
 def test_the_last_messages_of_a_slow_batch_are_not_sent_twice(
@@ -193,8 +193,8 @@ def test_the_last_messages_of_a_slow_batch_are_not_sent_twice(
     )
     slow, other = (ScriptedPublisher(longest_call=seconds(100)) for _ in range(2))
     relays = [
-        OutboxRelay(store=store, publisher=one, config=config, monotonic=virtual.monotonic)
-        for one in (slow, other)
+        OutboxRelay(store=store, publisher=publisher, config=config, monotonic=virtual.monotonic)
+        for publisher in (slow, other)
     ]
     stored = [a_message(of=str(number)) for number in range(50)]
     store.store(stored)
@@ -211,5 +211,5 @@ def test_the_last_messages_of_a_slow_batch_are_not_sent_twice(
     assert 0 < first.sent < 50
     assert first.untried == 50 - first.sent
     sent = slow.delivered_ids() + other.delivered_ids()
-    assert sorted(sent) == sorted(one.message_id for one in stored)
+    assert sorted(sent) == sorted(message.message_id for message in stored)
     assert store.backlog().pending == store.backlog().processing == 0

@@ -69,7 +69,7 @@ def test_a_three_hour_outage_dead_letters_no_message(virtual: VirtualTime, outag
 
     assert _counts(database) == {"SENT": 400}
     assert batches[:8] == [1, 2, 4, 8, 16, 32, 64, 128]
-    assert sorted(publisher.delivered_ids()) == sorted(one.message_id for one in stored)
+    assert sorted(publisher.delivered_ids()) == sorted(message.message_id for message in stored)
 
 
 @pytest.mark.parametrize("failures", [0, 1, 46, 47, 1100, 10**6])

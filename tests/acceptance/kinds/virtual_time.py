@@ -51,8 +51,10 @@ class StoreInVirtualTime(SqlAlchemyOutboxStore):
         reservation: Reservation | None = None,
     ) -> list[StoredMessage]:
         return [
-            one if one.claim is None else attrs.evolve(one, claim=self._shifted(one.claim))
-            for one in super().store_in(connection, messages, reservation)
+            stored
+            if stored.claim is None
+            else attrs.evolve(stored, claim=self._shifted(stored.claim))
+            for stored in super().store_in(connection, messages, reservation)
         ]
 
     def claim_pending(
@@ -61,11 +63,11 @@ class StoreInVirtualTime(SqlAlchemyOutboxStore):
         claimed = super().claim_pending(
             batch_size=batch_size, lease=lease, confirmed_token=confirmed_token
         )
-        return [self._shifted(one) for one in claimed]
+        return [self._shifted(row) for row in claimed]
 
     def claim(self, ids: Sequence[int], *, lease: dt.timedelta) -> list[ClaimedMessage]:
         claimed = super().claim(ids, lease=lease)
-        return [self._shifted(one) for one in claimed]
+        return [self._shifted(row) for row in claimed]
 
     def _shifted(self, claimed: ClaimedMessage) -> ClaimedMessage:
         return attrs.evolve(claimed, deadline=claimed.deadline + self.time.passed)

@@ -58,7 +58,7 @@ def main() -> int:
         inbox, database = _PARTS[name]
         started = time.monotonic()
         figures = report[name] = run(inbox, database, size)
-        problems += [f"{name}: {one}" for one in broken_rules(inbox, figures, size)]
+        problems += [f"{name}: {rule}" for rule in broken_rules(inbox, figures, size)]
         row = "".join(f"{figures[column]:>17}" for column in _COLUMNS)
         print(f"{name:28}{row}  {time.monotonic() - started:.0f} s", flush=True)
     _REPORT.parent.mkdir(exist_ok=True)

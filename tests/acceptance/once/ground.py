@@ -105,7 +105,10 @@ class Ground:
 
     def create(self, aggregate_ids: set[str]) -> None:
         self.metadata.create_all(self.engine)
-        rows = [{"id": one, "count": 0, "last": 0, "version": 1} for one in sorted(aggregate_ids)]
+        rows = [
+            {"id": aggregate_id, "count": 0, "last": 0, "version": 1}
+            for aggregate_id in sorted(aggregate_ids)
+        ]
         with self.engine.begin() as connection:
             connection.execute(sa.insert(self.tallies), rows)
 

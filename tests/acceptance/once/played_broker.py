@@ -103,13 +103,13 @@ class PlayedBroker:
         chance = random.Random(self.seed)
         kills = deque(sorted(self.kill_at))
         try:
-            while self.queue or any(one.in_flight for one in self._consumers):
+            while self.queue or any(consumer.in_flight for consumer in self._consumers):
                 while len(self._consumers) < CONSUMERS:
                     self._consumers.append(self._started())
                 self._deliver()
                 self._hear()
                 if kills and self._settled >= kills[0]:
-                    busy = [one for one in self._consumers if one.in_flight]
+                    busy = [consumer for consumer in self._consumers if consumer.in_flight]
                     if busy:
                         kills.popleft()
                         self._kill(chance.choice(busy))
@@ -140,7 +140,7 @@ class PlayedBroker:
                     break  # it has died, and is replaced when its output ends
 
     def _hear(self) -> None:
-        outputs = {one.output: one for one in self._consumers}
+        outputs = {consumer.output: consumer for consumer in self._consumers}
         ready, _, _ = select.select(list(outputs), [], [], _SILENCE_SECONDS)
         if not ready:
             raise TimeoutError(f"no response for {_SILENCE_SECONDS:g} s; see {self.part.folder}")

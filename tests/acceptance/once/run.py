@@ -53,7 +53,7 @@ def run(inbox: str, database: str, size: Size) -> Figures:
     prefix = f"once_{secrets.token_hex(4)}"
     ground = Ground(Part(inbox=inbox, database=database, prefix=prefix, folder=str(folder)))
     history = messages(size.events, seed=size.seed)
-    aggregates = {one.aggregate_id for one in history}
+    aggregates = {message.aggregate_id for message in history}
     ground.create(aggregates)
     try:
         plan = deliveries(history, seed=size.seed)

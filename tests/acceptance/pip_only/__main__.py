@@ -74,7 +74,7 @@ class Part:
         def statuses(environment, broker, group, account=ADMIN):
             command = ["-m", "pragmatic_ddd_cli", "topics", "create", "--app", "shop:app", "--json"]
             output = self._python(environment, command, broker, group, account) or {"results": []}
-            return [one["status"] for one in output["results"]]
+            return [result["status"] for result in output["results"]]
 
         if self.has_acl:
             denied = statuses("bare", _REMOTING, "billing", USER)
@@ -171,7 +171,7 @@ def _check_releases(wheel, parts):
 
 
 def main(arguments):
-    parts = [one for one in arguments if one != _ISOLATED] or _PARTS
+    parts = [argument for argument in arguments if argument != _ISOLATED] or _PARTS
     if not set(parts) <= set(_PARTS):
         sys.exit(f"expected some of {' '.join(_PARTS)}, got {' '.join(parts)}")
     if _ISOLATED not in arguments:

@@ -130,8 +130,8 @@ def _broker(folder, version, has_acl):
 def _acl_1():
     user = {"defaultTopicPerm": "PUB|SUB", "defaultGroupPerm": "SUB"}
     accounts = [
-        {"accessKey": one.access_key, "secretKey": one.secret_key, **rights}
-        for one, rights in ((ADMIN, {"admin": True}), (USER, user))
+        {"accessKey": account.access_key, "secretKey": account.secret_key, **rights}
+        for account, rights in ((ADMIN, {"admin": True}), (USER, user))
     ]
     return json.dumps({"accounts": accounts})  # JSON is valid YAML
 

@@ -53,7 +53,7 @@ def publish(first):
     """Send single events, then a transaction with many events per aggregate."""
     numbers = range(first, first + EVENTS_PER_RUN)
     with app:
-        for batch in (*([one] for one in numbers[:10]), numbers[10:]):
+        for batch in (*([event_number] for event_number in numbers[:10]), numbers[10:]):
             with app.session() as session, session.begin():
                 for number in batch:
                     aggregate = AGGREGATES[number % len(AGGREGATES)]
@@ -67,7 +67,7 @@ def publish(first):
         sent = set(
             connection.scalars(sa.select(table.c.message_id).where(table.c.status == "SENT"))
         )
-    seen[:] = [one for one in seen if one[2] in sent]
+    seen[:] = [fields for fields in seen if fields[2] in sent]
 
 
 def consume(count):

@@ -85,7 +85,7 @@ def test_a_commit_is_published_without_waiting_for_a_poll(engine):
             work.commit()
         assert app.wait_until_idle()
 
-    assert [getattr(one, "cents", None) for one in seen] == [1, 2, None]
+    assert [getattr(event, "cents", None) for event in seen] == [1, 2, None]
 
 
 @pytest.mark.parametrize("inbox", [True, "watermark"])
@@ -166,10 +166,12 @@ def test_the_application_restarts_after_a_shutdown_and_leaves_no_threads(engine)
             commit(engine, Order(id=order_id).pay(order_id))
             assert app.wait_until_idle()
 
-    assert [one.cents for one in seen] == [1, 2]
+    assert [event.cents for event in seen] == [1, 2]
     assert not app.is_running
     eventually(
-        lambda: {one.name for one in set(threading.enumerate()) - before} <= {"watchdog-outbox"}
+        lambda: (
+            {thread.name for thread in set(threading.enumerate()) - before} <= {"watchdog-outbox"}
+        )
     )
 
 

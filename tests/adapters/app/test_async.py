@@ -317,7 +317,7 @@ def test_purge_inbox_deletes_all_old_rows_with_either_engine(engine, observer):
 
     def fill():
         with observer.begin() as connection:
-            rows = [{"subscriber": "packing", "message_id": str(one)} for one in range(1001)]
+            rows = [{"subscriber": "packing", "message_id": str(number)} for number in range(1001)]
             connection.execute(table.insert().values(handled_at=sa.text("'2020-01-01'")), rows)
 
     async def main():

@@ -63,8 +63,8 @@ class Receipts:
 
 def container_of(*classes, **options):
     container = punq.Container()
-    for one in classes:
-        container.register(one, **options)
+    for service_class in classes:
+        container.register(service_class, **options)
     return container
 
 
@@ -109,8 +109,10 @@ def test_services_and_the_context_are_injected_and_defaults_are_kept(engine):
 
     @app.subscriber("receipt")
     @passes_on
-    def handle(event: Paid, receipts: Receipts, /, spare: Mailer = None, *, it: "MessageContext"):
-        seen.append((receipts.mailer, spare, it.event == event, it.topic))
+    def handle(
+        event: Paid, receipts: Receipts, /, spare: Mailer = None, *, context: "MessageContext"
+    ):
+        seen.append((receipts.mailer, spare, context.event == event, context.topic))
 
     pay_and_deliver(app)
 
@@ -123,13 +125,13 @@ def test_a_handler_and_its_services_share_a_transaction_that_a_failure_rolls_bac
 
     @app.subscriber("pack", inbox=inbox)
     def pack(
-        event: Paid, session: orm.Session, parcels: Parcels, orders: Orders, it: MessageContext
+        event: Paid, session: orm.Session, parcels: Parcels, orders: Orders, context: MessageContext
     ):
         assert parcels.session is session is orders.work.session
-        parcels.session.add(Parcel(order_id=1, cents=it.attempt))
+        parcels.session.add(Parcel(order_id=1, cents=context.attempt))
         session.flush()
         orders.work.register(orders.work.get(Order, 1), logic=Order.ship)
-        assert it.attempt == 2
+        assert context.attempt == 2
 
     pay_and_deliver(app)
 
@@ -150,13 +152,13 @@ def test_an_async_handler_gets_its_session_class_and_one_transaction(engine, asy
         session: SqlModelAsyncSession,
         parcels: AsyncParcels,
         work: AsyncUnitOfWork,
-        it: MessageContext,
+        context: MessageContext,
     ):
         assert parcels.session is session is work.session
         (await session.exec(sqlmodel.select(Order))).one().ship()
-        session.add(Parcel(order_id=1, cents=it.attempt))
+        session.add(Parcel(order_id=1, cents=context.attempt))
         await session.flush()
-        assert it.attempt == 2
+        assert context.attempt == 2
 
     pay_and_deliver_async(app)
 
@@ -404,9 +406,11 @@ def test_a_service_gets_the_session_class_of_the_factory(engine, outbox_tester):
         container_of(Repository),
         orm.sessionmaker(engine, class_=sqlmodel.Session),
     )
-    plain, app = (an_app(engine, container=container, sessions=one) for one in (None, sessions))
-    for one in (plain, app):
-        one.subscriber("pack")(handle)
+    plain, app = (
+        an_app(engine, container=container, sessions=factory) for factory in (None, sessions)
+    )
+    for application in (plain, app):
+        application.subscriber("pack")(handle)
 
     with pytest.raises(SubscriptionError, match=r"its factory as Application\(sessions"):
         plain.start()

@@ -90,12 +90,13 @@ def test_middleware_surrounds_the_handler_and_its_commit(
     expected = ["app enters ship", "router enters ship", "router", "router exits 1"]
     assert steps == [*expected, "app exits None"]
     stored = column(engine, "SELECT headers FROM outbox_message ORDER BY id")
-    assert ['"router"' in one for one in stored] == [False, True]
+    assert ['"router"' in headers for headers in stored] == [False, True]
 
 
 def test_a_timeout_in_middleware_cancels_an_async_handler(engine, async_engine):
     app = plain_app(
-        async_engine, middleware=[lambda it: asyncio.timeout(0.2 if it.attempt == 1 else None)]
+        async_engine,
+        middleware=[lambda context: asyncio.timeout(0.2 if context.attempt == 1 else None)],
     )
 
     @app.subscriber("ship", inbox=True)

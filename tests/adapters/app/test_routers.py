@@ -106,11 +106,11 @@ def test_a_subscriber_consumes_another_topic_and_sees_its_attempts(engine, name,
     with publisher, consumer:
         pay(publisher, 1)
         eventually(lambda: len(seen) == 2)
-        (lag,) = [one for one in consumer.run_checks() if one.check == "consumer-lag"]
+        (lag,) = [result for result in consumer.run_checks() if result.check == "consumer-lag"]
 
     assert seen == [(theirs, "receipt", 1), (theirs, "receipt", 2)]
     assert f"subscriber 'receipt' handles app.order.paid from {theirs}" in caplog.messages
-    assert [one.topic for one in lag.topics] == [theirs]
+    assert [topic_lag.topic for topic_lag in lag.topics] == [theirs]
     with redis.Redis.from_url(broker) as client:
         assert not client.exists(name)
 

@@ -211,7 +211,7 @@ def test_commands_join_a_handler_and_only_failed_ones_are_rolled_back(observer, 
         app.event_manager.publish(Paid(aggregate_id="9", cents=1, note="start"))
         assert app.wait_until_idle()
 
-    assert [type(one) for one in results] == [bool, BrokenRuleAggregateError]
+    assert [type(result) for result in results] == [bool, BrokenRuleAggregateError]
     assert results[0]
     assert stored(observer) == ([20, 7], 2, 1)
     assert column(observer, "SELECT cents FROM parcels") == [1]
@@ -314,7 +314,7 @@ def test_a_joined_dry_run_keeps_earlier_operations_and_violations(observer):
     with an_app(observer, roles=[]).session() as session:
         order, commands = session.get(Order, 1), commands_in(session)
         order.record_operation("before")
-        commands.try_execute(order, lambda one: one.record_operation("dry"))
+        commands.try_execute(order, lambda aggregate: aggregate.record_operation("dry"))
         assert list(order.triggered_operations) == ["before"]
         order.add_broken_rule(TOO_LOW)
         with pytest.raises(BrokenRuleAggregateError):
@@ -456,7 +456,10 @@ def test_a_joined_command_does_not_pass_its_operation_to_the_next_one(observer):
     with an_app(observer, roles=[]).session() as session:
         order = commands_in(session).execute(load, pay_as_operation)
         commands_in(session).execute(order, Order.ship)
-        assert [one.operation_code for one in order.triggered_events.snapshot()] == ["pay", None]
+        assert [event.operation_code for event in order.triggered_events.snapshot()] == [
+            "pay",
+            None,
+        ]
 
 
 @pytest.mark.parametrize("driver", ONE_DRIVER_PER_DATABASE)

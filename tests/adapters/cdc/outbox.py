@@ -87,7 +87,7 @@ class Outbox:
         options = TopicOptions(queues=PARTITIONS)
         create_topics(a_config(), [self.name, f"{self.name}.out"], options, None)
         self.cdc.create_topics(options)
-        eventually(lambda: not any("missing topics" in one for one in self.problems()))
+        eventually(lambda: not any("missing topics" in problem for problem in self.problems()))
 
     def start(self):
         self.create_topics()
@@ -98,10 +98,10 @@ class Outbox:
         eventually(lambda: self.cdc.status().is_ready, self.cdc.status, seconds=seconds)
 
     def problems(self):
-        return [one.problem for one in self.cdc.status().problems]
+        return [finding.problem for finding in self.cdc.status().problems]
 
     def add(self, *ids):
-        self.store.store([a_message(one) for one in ids])
+        self.store.store([a_message(message_id) for message_id in ids])
 
     def confirm_all(self, seconds=60):
         def is_confirmed():
@@ -123,7 +123,7 @@ class Outbox:
 
     def sql(self, *statements):
         with self.admin.connect().execution_options(no_parameters=True) as connection:
-            results = [connection.exec_driver_sql(one) for one in statements]
+            results = [connection.exec_driver_sql(statement) for statement in statements]
             return results[-1].all() if results[-1].returns_rows else None
 
     def connect(self, method, path, body=None):
@@ -144,15 +144,15 @@ class Outbox:
         settings = {"bootstrap.servers": a_config().bootstrap_servers, "group.id": self.name}
         with contextlib.closing(Consumer(settings | {"enable.auto.commit": False})) as consumer:
             parts = [
-                TopicPartition(self.name + suffix, one, OFFSET_BEGINNING)
-                for one in range(PARTITIONS)
+                TopicPartition(self.name + suffix, partition, OFFSET_BEGINNING)
+                for partition in range(PARTITIONS)
             ]
-            count = sum(consumer.get_watermark_offsets(one, timeout=30)[1] for one in parts)
+            count = sum(consumer.get_watermark_offsets(part, timeout=30)[1] for part in parts)
             consumer.assign(parts)
             return [ReceivedRecord.of(consumer.poll(30)) for _ in range(count)]
 
     def sent_ids(self):
-        return [dict(one.headers)["ce_id"].decode() for one in self.records()]
+        return [dict(record.headers)["ce_id"].decode() for record in self.records()]
 
 
 @contextlib.contextmanager

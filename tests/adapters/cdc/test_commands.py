@@ -111,7 +111,7 @@ def test_a_connector_is_applied_checked_and_removed(cli, deploy, outbox, driver,
     assert cli("cdc status --wait 2min").code == 0
     findings = json.loads(cli("doctor --json").out)["findings"]
     risks = "max_slot_wal_keep_size", "sync_binlog"
-    assert all(one["problem"].startswith(risks) for one in findings), findings
+    assert all(finding["problem"].startswith(risks) for finding in findings), findings
     outbox.add("1")
     eventually(app.cdc.confirm)
     assert outbox.sent_ids() == ["1"]

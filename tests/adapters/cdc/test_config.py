@@ -97,7 +97,7 @@ def test_default_names_are_valid_and_distinct():
     names = [a_connector(sa.create_engine(f"postgresql+psycopg:///{x}")).name for x in databases]
 
     assert names[0] == "shop_outbox_message"
-    assert len({CdcConfig(name=one).name for one in names}) == len(databases)
+    assert len({CdcConfig(name=name).name for name in names}) == len(databases)
 
 
 @pytest.mark.parametrize("name", ["a,b", 'a"b', "${env:HOME}"])

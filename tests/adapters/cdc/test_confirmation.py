@@ -31,7 +31,7 @@ class Timeline:
     def waiting_ids(self, *, after_id, limit):
         if self.during_read:
             self.commit(self.during_read.pop())
-        return sorted(one for one in self.waiting if one > after_id)[:limit]
+        return sorted(row_id for row_id in self.waiting if row_id > after_id)[:limit]
 
     def confirm(self, ids):
         self.waiting.difference_update(ids)

@@ -64,7 +64,7 @@ def test_records_equal_those_of_the_relay(outbox, extract_headers):
     absent = ["ce_correlationid", *([] if extract_headers else ["ce_time", "ce_traceparent"])]
 
     def messages(phase):
-        return [a_message(f"{phase}-é{index}", **one) for index, one in enumerate(VARIANTS)]
+        return [a_message(f"{phase}-é{index}", **variant) for index, variant in enumerate(VARIANTS)]
 
     outbox.store.store(messages("snapshot"))
     outbox.start()
@@ -169,7 +169,7 @@ def test_restarts_in_the_middle_of_transactions_lose_and_reorder_nothing(outbox)
     ids = []
     for _ in range(6):
         for size in (1, 2000, 3, 700):
-            new = [str(len(ids) + one) for one in range(size)]
+            new = [str(len(ids) + number) for number in range(size)]
             outbox.add(*new)
             ids += new
         outbox.connect("POST", "/tasks/0/restart")
@@ -181,7 +181,7 @@ def test_restarts_in_the_middle_of_transactions_lose_and_reorder_nothing(outbox)
 def test_an_interrupted_snapshot_loses_and_reorders_nothing(outbox):
     slow = ("max.batch.size=1", "max.queue.size=2", "poll.interval.ms=100")
     outbox.cdc = outbox.connector(settings=attrs.evolve(outbox.cdc.settings, properties=slow))
-    ids = [str(one) for one in range(20_000)]
+    ids = [str(number) for number in range(20_000)]
     outbox.add(*ids)
     outbox.create_topics()
     outbox.cdc.apply()
@@ -275,7 +275,7 @@ def test_the_heartbeat_does_not_reach_another_slot_and_still_releases_the_wal(ou
     finally:
         outbox.sql(f"SELECT pg_drop_replication_slot('{other}')")
 
-    assert not [one for (one,) in changes if one.startswith("message:")]
+    assert not [change for (change,) in changes if change.startswith("message:")]
     assert outbox.sent_ids() == ["1"]
     assert outbox.sql("SELECT message_id FROM outbox_message") == [("1",)]
 
@@ -386,7 +386,7 @@ def test_rows_that_a_publication_left_out_for_a_while_are_sent_again(outbox):
 @on_postgresql
 def test_without_read_permission_the_offset_confirms_and_doctor_warns(outbox, caplog):
     outbox.start()
-    assert not any("offset alone" in one.problem for one in outbox.cdc.diagnose())
+    assert not any("offset alone" in finding.problem for finding in outbox.cdc.diagnose())
     user = as_user("restricted", "restricted", at=servers.kafka_sasl_bootstrap())
     outbox.cdc = outbox.connector(kafka=a_config(**user))
     outbox.add("1")
@@ -395,7 +395,7 @@ def test_without_read_permission_the_offset_confirms_and_doctor_warns(outbox, ca
 
     assert outbox.sent_ids() == ["1"]
     assert caplog.text.count("offset alone") == 1
-    (finding,) = [one for one in outbox.cdc.diagnose() if "offset alone" in one.problem]
+    (finding,) = [finding for finding in outbox.cdc.diagnose() if "offset alone" in finding.problem]
     assert finding.severity == "warning"
     assert finding.fix.endswith(f"Read on {outbox.name}, {outbox.name}.out")
 
@@ -569,7 +569,7 @@ def test_doctor_reports_a_slot_without_a_connector(outbox):
     outbox.sql(f"SELECT pg_create_logical_replication_slot('{outbox.cdc.name}', 'pgoutput')")
 
     for connector in (unused, outbox.cdc):
-        assert any("no connector" in one.problem for one in connector.diagnose())
+        assert any("no connector" in finding.problem for finding in connector.diagnose())
 
 
 @on_binlog
@@ -598,7 +598,7 @@ def test_a_statement_based_binlog_is_reported(outbox):
     outbox.sql("SET GLOBAL binlog_format = 'MIXED'")
     try:
         assert "binlog_format must be ROW, got MIXED" in [
-            one.problem for one in outbox.cdc.diagnose()
+            finding.problem for finding in outbox.cdc.diagnose()
         ]
         with pytest.raises(CdcError, match="binlog_format"):
             outbox.cdc.apply()
@@ -612,7 +612,9 @@ def test_a_binlog_that_a_crash_can_truncate_is_reported(outbox):
     for value in (0, 1, before):
         outbox.sql(f"SET GLOBAL sync_binlog = {value}")
 
-        assert any("sync_binlog" in one.problem for one in outbox.cdc.diagnose()) == (value != 1)
+        assert any("sync_binlog" in finding.problem for finding in outbox.cdc.diagnose()) == (
+            value != 1
+        )
 
 
 @on_binlog
@@ -622,7 +624,7 @@ def test_a_reset_replaces_a_lost_schema_history(outbox):
     admin = AdminClient({"bootstrap.servers": a_config().bootstrap_servers})
     for deletion in admin.delete_topics([f"cdc-history.{outbox.cdc.name}"]).values():
         deletion.result()
-    eventually(lambda: any("cdc-history" in one for one in outbox.problems()))
+    eventually(lambda: any("cdc-history" in problem for problem in outbox.problems()))
     outbox.add("1")
 
     outbox.create_topics()
@@ -671,7 +673,7 @@ def test_a_reconnect_in_the_middle_of_a_transaction_loses_and_reorders_nothing(o
     eventually(lambda: outbox.cdc.status().state == "PAUSED")
     ids = [str(number) for number in range(30_000)]  # more than Debezium and the socket buffer
     payload = json.dumps({"text": "x" * 1000}).encode()
-    outbox.store.store([a_message(one, payload=payload) for one in ids])
+    outbox.store.store([a_message(message_id, payload=payload) for message_id in ids])
     eventually(kill_blocked_reader)
     outbox.add("last")
 
@@ -739,7 +741,7 @@ def test_apply_names_the_grants_that_the_connector_lacks(outbox):
     with pytest.raises(CdcError, match=f"user {user} lacks privileges") as raised:
         outbox.cdc.apply()
 
-    assert any("lacks privileges" in one.problem for one in outbox.cdc.diagnose())
+    assert any("lacks privileges" in finding.problem for finding in outbox.cdc.diagnose())
     outbox.sql(*str(raised.value).partition(", or run ")[2].split("; "))
     outbox.start()
 

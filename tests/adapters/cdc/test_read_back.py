@@ -53,13 +53,13 @@ class Stage:
         self.process = ReadBack(self.store.cdc, reader, self.metrics)
 
     def add(self, *ids, **changes):
-        self.store.store([a_message(one, **changes) for one in ids])
+        self.store.store([a_message(message_id, **changes) for message_id in ids])
 
     def send(self, *ids, topic=0, seconds_ago=0, producer=None):
         producer = self.producer if producer is None else producer
         timestamp = int((time.time() - seconds_ago) * 1000)
-        for one in ids:
-            headers = {"ce_id": one}
+        for message_id in ids:
+            headers = {"ce_id": message_id}
             producer.produce(self.topics[topic], partition=0, headers=headers, timestamp=timestamp)
         assert producer.flush(60) == 0
 
@@ -77,7 +77,7 @@ class Stage:
         return [self.process.confirm(routes, lambda: ids) for _ in range(count)]
 
     def waiting(self):
-        return [one.message_id for one in self.store.cdc.waiting(self.store.cdc.waiting_ids())]
+        return [row.message_id for row in self.store.cdc.waiting(self.store.cdc.waiting_ids())]
 
     def skipped(self):
         return self.metrics.count("skipped_by_connector")
@@ -125,7 +125,7 @@ def allow(operation, *topics):
 
 
 def errors(caplog):
-    return [one.getMessage() for one in caplog.records if one.levelno == logging.ERROR]
+    return [record.getMessage() for record in caplog.records if record.levelno == logging.ERROR]
 
 
 @on_every_server
@@ -274,7 +274,7 @@ def test_read_on_the_topics_is_the_only_permission_and_its_lack_is_logged_once(
     assert stage.rounds() == [None]
     allow(AclOperation.WRITE, *stage.topics[:2])
     assert stage.rounds(2) == [None, None]  # although there is nothing to read
-    (warning,) = [one for one in caplog.records if one.name == read_back.__name__]
+    (warning,) = [record for record in caplog.records if record.name == read_back.__name__]
     assert "offset alone" in warning.getMessage()
     assert "Read on " in warning.getMessage()
 

@@ -121,7 +121,8 @@ def test_every_command_works_with_only_a_url(cli, tmp_path, name, driver):
         assert (status["pending"], status["failed"]) == (1, 2)
         assert status["oldest_unsent_seconds"] >= 0
         assert [
-            (one["aggregate_id"], one["waiting"], one["error"]) for one in status["blocked"]
+            (blocked["aggregate_id"], blocked["waiting"], blocked["error"])
+            for blocked in status["blocked"]
         ] == [
             ("a", 1, "no shelf"),
             ("b", 0, "no shelf"),
@@ -159,7 +160,7 @@ def test_list_names_its_next_page(cli, store):
 
     assert [line.split()[0] for line in first.out.splitlines()] == ["MESSAGE", "a-1", "a-2"]
     assert first.err == "next page: --after-id 2\n"
-    assert ([one["message_id"] for one in last["messages"]], last["next_after_id"]) == (
+    assert ([message["message_id"] for message in last["messages"]], last["next_after_id"]) == (
         ["a-3"],
         None,
     )

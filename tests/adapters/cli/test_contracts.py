@@ -39,7 +39,7 @@ VALUES = {
     int | None: [5, None],
     list[Line]: [[Line("a")]],
     list[CountedLine]: [[CountedLine("a", 1)]],
-    **{one: list(one) for one in (Two, Three, Reordered)},
+    **{enum_class: list(enum_class) for enum_class in (Two, Three, Reordered)},
 }
 
 
@@ -51,8 +51,10 @@ class Code:
     def __init__(
         self, name="shop.paid", *, version=1, aliases=(), up=None, base=DomainEvent, **fields
     ):
-        self.types = {key: one[0] if type(one) is tuple else one for key, one in fields.items()}
-        defaults = {key: one[1] for key, one in fields.items() if type(one) is tuple}
+        self.types = {
+            key: field[0] if type(field) is tuple else field for key, field in fields.items()
+        }
+        defaults = {key: field[1] for key, field in fields.items() if type(field) is tuple}
         namespace = {"__annotations__": self.types, **defaults}
         self.event = type("Paid", (base,), namespace, name=name, version=version, aliases=aliases)
         self.upcaster = up
@@ -75,7 +77,9 @@ class Code:
 
     def reads(self, writer):
         for index in range(3):
-            values = {key: (VALUES[one] * 3)[index] for key, one in writer.types.items()}
+            values = {
+                key: (VALUES[annotation] * 3)[index] for key, annotation in writer.types.items()
+            }
             event = writer.event(aggregate_id="1", **values)
             payload = writer.serializer().serialize(event)
             try:
@@ -97,7 +101,7 @@ def events(cli, monkeypatch):
 
 
 def directions(result):
-    found = {one["direction"] for one in json.loads(result.out)["breaks"]}
+    found = {breakage["direction"] for breakage in json.loads(result.out)["breaks"]}
     assert result.code == bool(found)
     return found
 
@@ -212,7 +216,7 @@ LOSSES = {
 def test_decoding_to_other_values_is_a_break_until_it_is_accepted(old, new, expected):
     lock, checker = ContractChecker(old.serializer()).updated({}), ContractChecker(new.serializer())
 
-    assert {one.direction for one in checker.check(lock)} == expected
+    assert {breakage.direction for breakage in checker.check(lock)} == expected
     assert checker.check(checker.updated(lock, forget=["shop.paid"])) == []
 
 
@@ -228,12 +232,15 @@ def without(raw, name):
 Short, Long = enum.IntEnum("S", "NEW PAID SENT"), enum.IntEnum("S", "NEW HELD PAID SENT")
 Other, ZERO = holder("b", "Other"), (int, 0)
 LOSSY = {
-    "misspelled target": (Code(a=int), setting(lambda it: {"bb": it["a"], "c": 1}, b=ZERO, c=int)),
-    "misspelled source": (Code(a=int), setting(lambda it: {"b": it.get("aa")}, b=int | None)),
-    "only removed": (Code(a=int), Code(version=2, up=lambda it: it.pop("a") and it, b=ZERO)),
+    "misspelled target": (
+        Code(a=int),
+        setting(lambda body: {"bb": body["a"], "c": 1}, b=ZERO, c=int),
+    ),
+    "misspelled source": (Code(a=int), setting(lambda body: {"b": body.get("aa")}, b=int | None)),
+    "only removed": (Code(a=int), Code(version=2, up=lambda body: body.pop("a") and body, b=ZERO)),
     "used and dropped": (
         Code(a=ZERO),
-        Code(version=2, up=lambda it: without(it, "a") | {"b": it["a"]}, a=ZERO, b=int),
+        Code(version=2, up=lambda body: without(body, "a") | {"b": body["a"]}, a=ZERO, b=int),
     ),
     "not moved": (
         Code(b=int, x=holder("a")),
@@ -241,28 +248,31 @@ LOSSY = {
     ),
     "random value": (Code(a=int), setting(lambda _: {"c": uuid.uuid4().hex}, b=ZERO, c=str)),
     "not wrapped": (Code(a=int), setting(lambda _: {"x": {}}, x=holder("a"))),
-    "renamed parent": (Code(x=OF_A), setting(lambda it: {"y": it["x"]}, y=OF_B)),
+    "renamed parent": (Code(x=OF_A), setting(lambda body: {"y": body["x"]}, y=OF_B)),
     "union member": (Code(x=holder("a") | Other), setting(dict, x=holder("b") | Other)),
-    "one member": (Code(a=Short), setting(lambda it: {"a": 3} if it["a"] == 2 else {}, a=Long)),
-    "only None": (Code(a=Short | None), setting(lambda it: {"a": it["a"] or 1}, a=Long)),
-    "removed member": (Code(a=Long), setting(lambda it: {"a": min(it["a"], 3)}, a=Short)),
+    "one member": (Code(a=Short), setting(lambda body: {"a": 3} if body["a"] == 2 else {}, a=Long)),
+    "only None": (Code(a=Short | None), setting(lambda body: {"a": body["a"] or 1}, a=Long)),
+    "removed member": (Code(a=Long), setting(lambda body: {"a": min(body["a"], 3)}, a=Short)),
 }
 LOSSLESS = {
-    "default": (Code(a=int), setting(lambda it: {"b": it.get("a", 1)}, b=int, c=ZERO)),
-    "comparison": (Code(a=str), setting(lambda it: {"b": it["a"] == "x"}, b=bool, c=ZERO)),
-    "lookup": (Code(a=Two), setting(lambda it: {"b": Two(it["a"]).name}, b=str, c=ZERO)),
+    "default": (Code(a=int), setting(lambda body: {"b": body.get("a", 1)}, b=int, c=ZERO)),
+    "comparison": (Code(a=str), setting(lambda body: {"b": body["a"] == "x"}, b=bool, c=ZERO)),
+    "lookup": (Code(a=Two), setting(lambda body: {"b": Two(body["a"]).name}, b=str, c=ZERO)),
     "lookup beside a leftover": (
         Code(a=Two, x=holder("a")),
         setting(
-            lambda it: {"b": Two(it["a"]).name, "y": it["x"] | {"b": it["x"]["a"]}},
+            lambda body: {"b": Two(body["a"]).name, "y": body["x"] | {"b": body["x"]["a"]}},
             b=str,
             c=ZERO,
             y=Other,
         ),
     ),
-    "filter": (Code(x=OF_A), setting(lambda it: {"x": [x for x in it["x"] if x["a"] > 9]}, x=OF_A)),
-    "wrapped": (Code(a=int), setting(lambda it: {"x": {"b": it["a"]}}, x=Other, c=ZERO)),
-    "unwrapped": (Code(x=Other), setting(lambda it: {"x": it["x"]["b"]}, x=int, c=ZERO)),
+    "filter": (
+        Code(x=OF_A),
+        setting(lambda body: {"x": [x for x in body["x"] if x["a"] > 9]}, x=OF_A),
+    ),
+    "wrapped": (Code(a=int), setting(lambda body: {"x": {"b": body["a"]}}, x=Other, c=ZERO)),
+    "unwrapped": (Code(x=Other), setting(lambda body: {"x": body["x"]["b"]}, x=int, c=ZERO)),
     "unchanged": (
         Code(a=dict[str, Other], b=tuple[int, Other], c=Other | None, d=set[str], e=Line | Other),
         setting(
@@ -277,16 +287,20 @@ LOSSLESS = {
     ),
     "all members": (
         Code(a=Short),
-        setting(lambda it: {"a": Long[Short(it["a"]).name].value}, a=Long),
+        setting(lambda body: {"a": Long[Short(body["a"]).name].value}, a=Long),
     ),
 }
 
 
 @pytest.mark.parametrize("case", LOSSY | LOSSLESS)
 def test_only_an_upcaster_that_loses_a_value_is_reported(case):
-    old, new = (ContractChecker(one.serializer()) for one in (LOSSY | LOSSLESS)[case])
+    old, new = (ContractChecker(code.serializer()) for code in (LOSSY | LOSSLESS)[case])
 
-    fixes = {one.fix[:18] for one in new.check(old.updated({})) if one.direction == "stored"}
+    fixes = {
+        breakage.fix[:18]
+        for breakage in new.check(old.updated({}))
+        if breakage.direction == "stored"
+    }
 
     assert fixes == ({"convert the values"} if case in LOSSY else set())
 
@@ -296,10 +310,15 @@ def test_a_field_that_the_examples_omit_is_not_reported_as_lost():
     revisions = lock["shop.paid"].revisions
     revisions[0] = attrs.evolve(revisions[0], examples=[{"aggregate_id": "1", "x": []}])
     new = setting(
-        lambda it: {"b": it.get("a", 0), "x": list(map(moved, it["x"]))}, b=int, c=ZERO, x=OF_B
+        lambda body: {"b": body.get("a", 0), "x": list(map(moved, body["x"]))},
+        b=int,
+        c=ZERO,
+        x=OF_B,
     )
 
-    assert {one.direction for one in ContractChecker(new.serializer()).check(lock)} == CONSUMERS
+    assert {
+        breakage.direction for breakage in ContractChecker(new.serializer()).check(lock)
+    } == CONSUMERS
 
 
 @pytest.mark.parametrize("given", [{"x": []}, {"a": None, "x": [{}]}])
@@ -316,7 +335,7 @@ def test_examples_do_not_hide_the_loss_of_a_field_that_they_omit(given):
 
     breaks = ContractChecker(new.serializer()).check(lock)
 
-    assert [one.problem for one in breaks if one.direction == "stored"] == [
+    assert [breakage.problem for breakage in breaks if breakage.direction == "stored"] == [
         "version 1, the upcaster drops occurred_at, so defaults replace the values",
         "version 1, field b: gets no value, and the value of a is lost",
         "version 1, field x[].b: gets no value, and the value of x[].a is lost",

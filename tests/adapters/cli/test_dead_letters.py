@@ -65,7 +65,7 @@ def shop(tmp_path, topic, group, monkeypatch):
 
 def listed(cli, words=""):
     letters = cli(f"dead-letters list --json {words}").json["dead_letters"]
-    return [one["aggregate_id"][:1] for one in letters]
+    return [letter["aggregate_id"][:1] for letter in letters]
 
 
 def test_list_and_show_filter_and_remove_nothing(cli, shop, group):

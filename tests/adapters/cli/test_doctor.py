@@ -40,9 +40,9 @@ def test_with_only_a_url_the_checks_of_an_application_are_skipped(cli, tmp_path,
     assert "`pragmatic-ddd schema --create --database URL`" in empty.out
     assert "consumers need --app" in empty.out
     assert (report["ok"], report["findings"], report["consumer_lag"]) == (True, [], None)
-    assert [one["check"] for one in report["checks"]] == list(CHECKS)
+    assert [result["check"] for result in report["checks"]] == list(CHECKS)
     assert report["checks"][0] == {"check": "schema", "status": "ok", "skip_reason": None}
-    assert {one["skip_reason"] for one in report["checks"][-6:]} == {"needs --app"}
+    assert {result["skip_reason"] for result in report["checks"][-6:]} == {"needs --app"}
 
 
 def test_a_warning_fails_only_with_strict_and_stays_text(cli, store):

@@ -54,9 +54,9 @@ def shop(tmp_path, monkeypatch, cli):
     def create(options=""):
         code, output, _ = attrs.astuple(cli(f"topics create --app shop:app --json {options}"))
         results = json.loads(output)["results"]
-        shop.details = {one["name"]: one["detail"] for one in results}
-        assert code == any(one["status"] == "failed" for one in results)
-        return {one["name"]: one["status"] for one in results}
+        shop.details = {result["name"]: result["detail"] for result in results}
+        assert code == any(result["status"] == "failed" for result in results)
+        return {result["name"]: result["status"] for result in results}
 
     shop.on, shop.create = on, create
     monkeypatch.setitem(sys.modules, "shop", shop)
@@ -65,7 +65,7 @@ def shop(tmp_path, monkeypatch, cli):
 
 
 def topic_findings(app):
-    return [one for one in app.diagnose() if one.check == "topics"]
+    return [finding for finding in app.diagnose() if finding.check == "topics"]
 
 
 def on_broker(topic):
@@ -278,7 +278,9 @@ def test_kafka_gets_its_topics_once(shop):
     assert shop.create("--replication 3") == dict.fromkeys(names, "failed")
     assert shop.create("--dry-run") == dict.fromkeys(names, "missing")
     assert shop.create("--partitions 2") == dict.fromkeys(names, "created")
-    eventually(lambda: not [one for one in shop.app.diagnose() if "topic" in one.problem])
+    eventually(
+        lambda: not [finding for finding in shop.app.diagnose() if "topic" in finding.problem]
+    )
     assert shop.create("--partitions 3") == dict.fromkeys(names, "differs")
     assert shop.create() == dict.fromkeys(names, "exists")
 

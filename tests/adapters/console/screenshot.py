@@ -35,7 +35,7 @@ def main() -> None:
 
 def _compact(svg: str) -> str:
     """Round the coordinates, and merge the groups that repeat for each glyph."""
-    svg = re.sub(r' [dxy]="[^"]*"', lambda it: re.sub(r"(\.\d\d)\d+", r"\1", it[0]), svg)
+    svg = re.sub(r' [dxy]="[^"]*"', lambda match: re.sub(r"(\.\d\d)\d+", r"\1", match[0]), svg)
     ET.register_namespace("", "http://www.w3.org/2000/svg")
     ET.register_namespace("xlink", "http://www.w3.org/1999/xlink")
     root = ET.fromstring(svg)

@@ -75,6 +75,6 @@ def test_a_mistake_is_reported_on_one_line(cli, store, monkeypatch):
     cli("console --port 0").assert_error(2, "at least 16 characters")
     find_spec = importlib.util.find_spec
     monkeypatch.setattr(
-        importlib.util, "find_spec", lambda it: None if it == "jinja2" else find_spec(it)
+        importlib.util, "find_spec", lambda name: None if name == "jinja2" else find_spec(name)
     )
     cli("console --port 0").assert_error(2, 'pip install ".[console]"')

@@ -80,11 +80,11 @@ def test_a_broker_that_hangs_or_is_down_affects_only_its_own_pages(
     async def browse(client):
         waiting = [asyncio.create_task(client.get(CONSUMERS)) for _ in range(10)]
         assert (await client.get("/")).is_success
-        assert not any(one.done() for one in waiting)
+        assert not any(request.done() for request in waiting)
         monkeypatch.setattr(workers, "_READ_TIMEOUT_SECONDS", 0.05)
         assert "The broker did not respond" in (await client.get(CONSUMERS)).text
-        for one in waiting:
-            one.cancel()
+        for request in waiting:
+            request.cancel()
 
     with TcpGate(server_address()) as gate:
         url = f"redis://:hunter2@127.0.0.1:{gate.port}/0"

@@ -88,7 +88,7 @@ def test_a_bulk_action_changes_only_what_was_confirmed(store, caplog, monkeypatc
     assert "Replayed 2 dead letters. Not changed: 1" in result.text
     assert statuses(store, "m1", "m2", "m3") == ["PENDING", "PENDING", "SKIPPED"]
     assert statuses(store, "other", "later") == ["FAILED", "FAILED"]
-    assert [one.getMessage() for one in caplog.records if one.name.endswith(".audit")] == [
+    assert [record.getMessage() for record in caplog.records if record.name.endswith(".audit")] == [
         r"replay (outbox) by 'ann\nroot' from '127.0.0.1': requested for ['m1', 'm2', 'm3']",
         r"replay (outbox) by 'ann\nroot' from '127.0.0.1': changed 2 of 3 dead letters",
     ]

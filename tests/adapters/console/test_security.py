@@ -76,7 +76,7 @@ def test_an_action_needs_the_csrf_token_and_the_consoles_origin(store, visitor, 
     ]
     visitor.get(CONFIRM, params=form_of(confirmation))
 
-    assert {one.status_code for one in refusals} == {403}
+    assert {response.status_code for response in refusals} == {403}
     assert visitor.submit(confirmation, padding="x" * (6 << 20)).status_code == 413
     assert visitor.post(CONFIRM, content=b"\xff").status_code == 400
     assert statuses(store, "secret-id") == ["FAILED"]
@@ -102,7 +102,7 @@ def test_only_allowed_host_names_are_served(store, visitor):
     named = visitor_of(store, allowed_hosts=["Shop.Example"])
 
     def served(visitor, *hosts):
-        return [visitor.get("/blocked", headers={"Host": one}).is_success for one in hosts]
+        return [visitor.get("/blocked", headers={"Host": host}).is_success for host in hosts]
 
     assert all(served(visitor, "localhost:8470", "127.0.0.1", "[::1]:80"))
     assert not any(served(visitor, "shop.example", "localhost.example", "localhost:1@a", ""))

@@ -52,10 +52,10 @@ def test_consumer_does_not_commit_automatically() -> None:
 
 
 def test_members_of_one_process_have_distinct_instance_ids() -> None:
-    one = a_config(group_instance_id="shop-1")
+    single = a_config(group_instance_id="shop-1")
     several = a_config(group_instance_id="shop-1", consumer_threads=2)
 
-    assert consumer_properties(one, "shop", member=1)["group.instance.id"] == "shop-1"
+    assert consumer_properties(single, "shop", member=1)["group.instance.id"] == "shop-1"
     assert consumer_properties(several, "shop", member=2)["group.instance.id"] == "shop-1-2"
 
 
@@ -97,8 +97,8 @@ def test_properties_that_guarantees_need_are_rejected(line: str) -> None:
 
 def test_client_setting_is_applied_or_rejected() -> None:
     """A setting is never silently ignored."""
-    one = a_config(group_instance_id="shop-1")
-    names = {*producer_properties(one), *consumer_properties(one, "shop", member=1)}
+    baseline = a_config(group_instance_id="shop-1")
+    names = {*producer_properties(baseline), *consumer_properties(baseline, "shop", member=1)}
     for name in sorted(names):
         try:
             config = a_config(client_settings=(f"{name}=the user's",), group_instance_id="shop-1")

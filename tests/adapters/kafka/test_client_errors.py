@@ -44,11 +44,11 @@ def test_repeated_error_is_logged_once(caplog: pytest.LogCaptureFixture) -> None
         trouble.note(refused(after_ms))
     trouble.note(KafkaError(KafkaError._SSL, "certificate expired"))
 
-    assert [each.getMessage() for each in caplog.records] == [
+    assert [record.getMessage() for record in caplog.records] == [
         "producer: _TRANSPORT: kafka:9092: Connect failed: refused",
         "producer: _SSL: certificate expired",
     ]
-    assert {each.levelno for each in caplog.records} == {logging.WARNING}
+    assert {record.levelno for record in caplog.records} == {logging.WARNING}
 
 
 def test_all_brokers_down_does_not_hide_the_cause(caplog: pytest.LogCaptureFixture) -> None:
@@ -86,7 +86,7 @@ def test_client_log_lines_keep_their_level_unless_redundant(
         log.log(logging.ERROR, "%s [%s] %s", "FAIL", "rdkafka#1", "refused")
         log.log(logging.WARNING, "%s [%s] %s", "SSL", "rdkafka#1", "expired")
 
-    assert [(each.levelname, each.getMessage()) for each in caplog.records] == [
+    assert [(record.levelname, record.getMessage()) for record in caplog.records] == [
         ("DEBUG", "FAIL [rdkafka#1] refused"),
         ("WARNING", "SSL [rdkafka#1] expired"),
     ]

@@ -36,7 +36,7 @@ def test_commit_includes_the_leader_epoch(stage: Stage) -> None:
 
     eventually(lambda: stage.committed() == 3, stage.committed)
 
-    (last,) = (each for each in stage.topics.read(stage.topic) if each.offset() == 2)
+    (last,) = (record for record in stage.topics.read(stage.topic) if record.offset() == 2)
     place = TopicPartition(stage.topic, last.partition() or 0)
     reader = Consumer({"bootstrap.servers": stage.topics.servers, "group.id": stage.group})
     (committed,) = reader.committed([place], timeout=10)

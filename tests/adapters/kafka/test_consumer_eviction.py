@@ -42,7 +42,7 @@ class Member:
     def done(self) -> list[tuple[str, int]]:
         """Return what it has handled, in order."""
         words = [line.split() for line in list(self.lines)]
-        return [(each[1], int(each[2])) for each in words if each[:1] == ["done"]]
+        return [(fields[1], int(fields[2])) for fields in words if fields[:1] == ["done"]]
 
     def wait_for(self, count: int) -> None:
         eventually(lambda: len(self.done()) >= count, lambda: self.lines[-10:])
@@ -141,7 +141,7 @@ def test_suspended_member_drops_its_buffered_records(stage: Stage) -> None:
     for of in AGGREGATES:
         assert list(dict.fromkeys(numbers_of(calls, of))) == list(range(30))
     # What it had in hand, and what it took before it heard that it was out.
-    assert len([each for each in late if each in handled]) <= 3
+    assert len([call for call in late if call in handled]) <= 3
 
 
 def test_handler_that_outlasts_max_poll_interval_runs_once(

@@ -40,7 +40,9 @@ def test_clean_rebalances_repeat_nothing_and_log_no_warning(
 
     expected = list(range(next(numbers)))
     assert stage.recorded.numbers() == dict.fromkeys(aggregates, expected)
-    assert [one.getMessage() for one in caplog.records if one.levelno >= logging.WARNING] == []
+    assert [
+        record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING
+    ] == []
 
 
 @pytest.mark.slow
@@ -160,7 +162,7 @@ def test_restart_of_a_static_member_moves_no_partitions(
         assert _share(stage, aggregates, next(rounds)) == {"a", "b"}
 
     assert {of for who, of, number in stage.recorded.calls[-3:] if who == "b"} == of_b
-    assert sum("was assigned" in each.message for each in caplog.records) == 1
+    assert sum("was assigned" in record.message for record in caplog.records) == 1
 
 
 def _share(stage: Stage, aggregates: list[str], number: int) -> set[str]:

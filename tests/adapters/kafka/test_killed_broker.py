@@ -87,5 +87,5 @@ def test_every_event_arrives_in_order_though_the_broker_is_killed(
     for numbers in by_aggregate.values():
         assert list(dict.fromkeys(numbers)) == list(range(EVENTS))
     for of in range(AGGREGATES):
-        lie = [one for one in arrived if one.startswith(f"order-{of}/")]
+        lie = [message_id for message_id in arrived if message_id.startswith(f"order-{of}/")]
         assert list(dict.fromkeys(lie)) == [f"order-{of}/{number}" for number in range(EVENTS)]

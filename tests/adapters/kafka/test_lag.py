@@ -40,7 +40,7 @@ def produce(stage: Stage, partition: int, *, hours_ago: list[int]) -> None:
 
 def commit(stage: Stage, offsets: dict[int, int]) -> None:
     client = Consumer({"bootstrap.servers": stage.topics.servers, "group.id": stage.group})
-    partitions = [TopicPartition(stage.topic, *each) for each in offsets.items()]
+    partitions = [TopicPartition(stage.topic, *position) for position in offsets.items()]
     client.commit(offsets=partitions, asynchronous=False)
     client.close()
 

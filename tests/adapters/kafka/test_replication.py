@@ -43,8 +43,10 @@ class Shop:
 
     def create(self, status, **options):
         results = self.manager.create_topics([self.topic], TopicOptions(queues=2, **options))
-        assert [(one.name, one.status) for one in results] == [(n, status) for n in self.names]
-        return [one.detail for one in results]
+        assert [(result.name, result.status) for result in results] == [
+            (n, status) for n in self.names
+        ]
+        return [result.detail for result in results]
 
     def findings(self):
         """Return the findings, once all topics are visible and have leaders."""
@@ -52,7 +54,9 @@ class Shop:
 
         def is_settled():
             found[:] = self.manager.diagnose([self.topic])
-            return not any(one.severity == "error" or "cannot" in one.problem for one in found)
+            return not any(
+                finding.severity == "error" or "cannot" in finding.problem for finding in found
+            )
 
         assert holds(is_settled, _DEADLINE)
         return found
@@ -79,7 +83,7 @@ def test_one_replica_on_two_brokers_is_a_warning(two_brokers, replication):
 
     assert all(_WARNING in detail for detail in (*planned, *created, *existing))
     assert "--replication 2" in planned[0]
-    assert sorted(one.problem.split()[1] for one in findings) == sorted(shop.names)
+    assert sorted(finding.problem.split()[1] for finding in findings) == sorted(shop.names)
     for finding in findings:
         assert finding.severity == "warning"
         assert "only one replica" in finding.problem

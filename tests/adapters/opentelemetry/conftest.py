@@ -27,7 +27,7 @@ class Traces:
 
     def spans(self, operation):
         spans = self.exporter.get_finished_spans()
-        return [one for one in spans if one.name.partition(" ")[0] == operation]
+        return [span for span in spans if span.name.partition(" ")[0] == operation]
 
     def wait_for(self, operation, count=1):
         eventually(lambda: len(self.spans(operation)) >= count)

@@ -84,5 +84,5 @@ def test_the_applications_own_statements_are_still_traced(engine, traces):
     in_request = traces.spans("statement")
     column(engine, "SELECT 1")
 
-    assert {one.parent.span_id for one in in_request} == {request.get_span_context().span_id}
+    assert {span.parent.span_id for span in in_request} == {request.get_span_context().span_id}
     assert len(traces.spans("statement")) > len(in_request)

@@ -30,7 +30,7 @@ def a_durable_app(engine, *, is_async=False, **options):
 
 def of(subscriber, spans):
     key = "messaging.destination.subscription.name"
-    return [one for one in spans if one.attributes[key] == subscriber]
+    return [span for span in spans if span.attributes[key] == subscriber]
 
 
 @pytest.mark.parametrize("is_async", [False, True])
@@ -73,15 +73,19 @@ def test_each_attempt_and_its_events_continue_the_trace(
 
     attempts = of("ship", spans)
     assert parents(attempts) == [ids(request.get_span_context())] * 3
-    assert [ids(one.context) for one in attempts] == current
-    assert [one.attributes.get("error.type") for one in attempts] == ["KeyError", None, None]
+    assert [ids(attempt.context) for attempt in attempts] == current
+    assert [attempt.attributes.get("error.type") for attempt in attempts] == [
+        "KeyError",
+        None,
+        None,
+    ]
     assert parents(of("mail", spans)) == current[-1:]
     assert attempts[0].name == f"process {broker.get('topic', Paid.event_type)}"
     assert attempts[0].attributes.get("messaging.consumer.group.name") == broker.get("group")
     everything = traces.exporter.get_finished_spans()
-    assert len({one.context.trace_id for one in everything}) == 1
+    assert len({span.context.trace_id for span in everything}) == 1
     assert len(traces.spans("send")) == 2
-    assert not [one for one in caplog.records if "opentelemetry" in one.name]
+    assert not [record for record in caplog.records if "opentelemetry" in record.name]
 
 
 @pytest.mark.parametrize("orders", [1, 2])
@@ -96,7 +100,7 @@ def test_a_batch_links_to_each_request_and_continues_a_single_one(engine, traces
     with app:
         (span,) = traces.wait_for("process")
 
-    assert [ids(one.context) for one in span.links] == requests
+    assert [ids(link.context) for link in span.links] == requests
     assert (span.parent and ids(span.parent)) == (requests[0] if orders == 1 else None)
     assert span.attributes["messaging.batch.message_count"] == 2 * orders
     assert span.attributes["cloudevents.event_type"] == Paid.event_type
@@ -112,12 +116,12 @@ def test_a_timer_continues_the_trace_that_scheduled_it(engine, traces, monkeypat
         library.lend(app, after=_SOON)
 
     with app:
-        spans = sorted(traces.wait_for("process", 3), key=lambda one: one.start_time)
+        spans = sorted(traces.wait_for("process", 3), key=lambda span: span.start_time)
 
     events = library.Due, library.Overdue, library.Fined
-    assert [one.name for one in spans] == [f"process {one.event_type}" for one in events]
-    causes = [ids(one.get_span_context()) for one in (request, *spans[:2])]
-    assert [ids(one.parent) for one in spans] == causes
+    assert [span.name for span in spans] == [f"process {event.event_type}" for event in events]
+    causes = [ids(span.get_span_context()) for span in (request, *spans[:2])]
+    assert [ids(span.parent) for span in spans] == causes
     assert len(traces.spans("send")) == 2  # the timeout is not published
 
 

@@ -35,13 +35,13 @@ class Pipelined(InMemoryEventManager):
     """Rejects the message of order 2, and loses the whole batch with that of order 3."""
 
     def publish_many(self, messages):
-        if any(one.aggregate_id == "3" for one in messages):
+        if any(message.aggregate_id == "3" for message in messages):
             raise TimeoutError
         return [
-            EventRejectedError(one.message_id, "shop", "too large")
-            if one.aggregate_id == "2"
-            else self.publish_stored(one)
-            for one in messages
+            EventRejectedError(message.message_id, "shop", "too large")
+            if message.aggregate_id == "2"
+            else self.publish_stored(message)
+            for message in messages
         ]
 
 
@@ -56,7 +56,7 @@ def pay(app, order_id=1, times=1):
 
 def stored_headers(engine):
     rows = column(engine, "SELECT headers FROM outbox_message ORDER BY id")
-    return [json.loads(one or "{}") for one in rows]
+    return [json.loads(headers or "{}") for headers in rows]
 
 
 def a_message(order_id=1, headers=dict):
@@ -69,7 +69,7 @@ def ids(context):
 
 
 def parents(spans):
-    return sorted(ids(one.parent) for one in spans)
+    return sorted(ids(span.parent) for span in spans)
 
 
 @pytest.mark.parametrize(
@@ -102,7 +102,7 @@ def test_each_request_is_one_trace_over_a_broker_on_both_paths(engine, traces, b
     assert parents(sends) == parents(processes) == sorted(requests)
     assert sends[1].start_time < sends[0].end_time  # one pipelined batch
     received.sort(key=lambda message: message.aggregate_id)
-    assert [dict(one.headers) for one in received] == stored_headers(engine)
+    assert [dict(message.headers) for message in received] == stored_headers(engine)
     for span in [*sends, *processes]:
         assert span.name.partition(" ")[2] == broker["topic"]
         assert span.attributes["messaging.system"] == broker["broker"].partition(":")[0]
@@ -195,7 +195,7 @@ def test_async_inbox_handlers_and_their_events_continue_the_trace(engine, traces
 
     request = asyncio.run(serve())
 
-    shipping, mailing = sorted(traces.spans("process"), key=lambda one: one.start_time)
+    shipping, mailing = sorted(traces.spans("process"), key=lambda span: span.start_time)
     assert current == [ids(shipping.context), ids(mailing.context)]
     assert [ids(shipping.parent), ids(mailing.parent)] == [request, ids(shipping.context)]
     assert parents(traces.spans("send")) == sorted([request, ids(shipping.context)])
@@ -215,7 +215,7 @@ def test_dependent_subscribers_and_follow_up_events_continue_the_trace(engine, t
             pay(app)
         spans = traces.wait_for("process", 3)
 
-    assert {one.context.trace_id for one in spans} == {request.get_span_context().trace_id}
+    assert {span.context.trace_id for span in spans} == {request.get_span_context().trace_id}
 
 
 def test_a_failure_is_named_by_its_class_only_and_the_retry_stays_in_the_trace(engine, traces):
@@ -231,11 +231,11 @@ def test_a_failure_is_named_by_its_class_only_and_the_retry_stays_in_the_trace(e
             pay(app)
         sends, processes = traces.wait_for("send", 2), traces.wait_for("process", 2)
 
-    assert [one.attributes.get("error.type") for one in processes] == ["ValueError", None]
+    assert [span.attributes.get("error.type") for span in processes] == ["ValueError", None]
     assert sends[0].attributes["error.type"].startswith("pragmatic_ddd.errors.")
-    assert [one.status.status_code for one in sends] == [StatusCode.ERROR, StatusCode.UNSET]
+    assert [span.status.status_code for span in sends] == [StatusCode.ERROR, StatusCode.UNSET]
     assert set(parents(sends + processes)) == {ids(request.get_span_context())}
-    assert not any(_SECRET in one.to_json() for one in sends + processes)
+    assert not any(_SECRET in span.to_json() for span in sends + processes)
 
 
 def test_a_provider_may_be_set_after_the_start(engine, local_traces, monkeypatch):
@@ -248,7 +248,7 @@ def test_a_provider_may_be_set_after_the_start(engine, local_traces, monkeypatch
         with local_traces.request():
             pay(app, 2)
 
-    assert [list(one) for one in stored_headers(engine)] == [[], ["traceparent"]]
+    assert [list(headers) for headers in stored_headers(engine)] == [[], ["traceparent"]]
     assert len(local_traces.spans("send")) == 1
 
 
@@ -291,8 +291,8 @@ def test_failing_tracing_neither_fails_nor_reorders_a_send(
 
     assert cents == [0, 1, 2, 3, 4]
     assert column(engine, "SELECT DISTINCT status FROM outbox_message") == ["SENT"]
-    warnings = [one for one in caplog.records if one.levelno >= logging.WARNING]
-    assert [one.message.partition(";")[0] for one in warnings] == ["tracing failed"]
+    warnings = [record for record in caplog.records if record.levelno >= logging.WARNING]
+    assert [warning.message.partition(";")[0] for warning in warnings] == ["tracing failed"]
 
 
 @pytest.mark.parametrize("traceparent", ["", "00-1", "ü" * 600, f"00-{'0' * 32}-{'0' * 16}-01"])
@@ -314,8 +314,8 @@ def test_each_message_of_a_batch_has_its_own_result(local_traces):
         with pytest.raises(TimeoutError):
             events.publish_many([a_message(1), a_message(3)])
 
-    assert [type(one) for one in results] == [Receipt, EventRejectedError]
-    errors = [one.attributes.get("error.type") for one in local_traces.spans("send")]
+    assert [type(result) for result in results] == [Receipt, EventRejectedError]
+    errors = [span.attributes.get("error.type") for span in local_traces.spans("send")]
     assert errors == [None, "pragmatic_ddd.errors.EventRejectedError", *["TimeoutError"] * 2]
 
 
@@ -336,11 +336,14 @@ def test_each_tried_message_of_a_run_has_a_span(local_traces, base):
     tracing = Tracing(local_traces.provider)
     events, run = tracing.event_manager(Runs(_SERIALIZER)), [a_message(1)] * 3
 
-    assert [len(one) for one in events.publish_runs([run, [a_message(2)] * 2])] == [2, 1]
+    assert [len(run_results) for run_results in events.publish_runs([run, [a_message(2)] * 2])] == [
+        2,
+        1,
+    ]
     with pytest.raises(TimeoutError):
         events.publish_runs([run])
 
-    errors = [one.attributes.get("error.type") for one in local_traces.spans("send")]
+    errors = [span.attributes.get("error.type") for span in local_traces.spans("send")]
     assert errors == [None, "pragmatic_ddd.errors.EventRejectedError", None, "TimeoutError"]
     assert publishes_runs(events)
     assert not publishes_runs(tracing.event_manager(Audited(_SERIALIZER)))

@@ -94,7 +94,7 @@ def decimals() -> st.SearchStrategy[Decimal]:
 
 def offsets() -> st.SearchStrategy[dt.timezone]:
     seconds = st.integers(-24 * 3600 + 1, 24 * 3600 - 1)
-    return seconds.map(lambda each: dt.timezone(dt.timedelta(seconds=each)))
+    return seconds.map(lambda offset: dt.timezone(dt.timedelta(seconds=offset)))
 
 
 def moneys() -> st.SearchStrategy[Money]:
@@ -126,10 +126,10 @@ EVENTS = st.builds(
     real=st.floats(allow_nan=False, allow_infinity=False) | st.integers(),
     truth=st.booleans(),
     decimal=decimals(),
-    instant=st.datetimes(timezones=offsets()).map(lambda each: each.replace(fold=0)),
+    instant=st.datetimes(timezones=offsets()).map(lambda instant: instant.replace(fold=0)),
     day=st.dates(),
     # fold only matters in zones with DST, which are not generated here.
-    hour=st.times(timezones=st.none() | offsets()).map(lambda each: each.replace(fold=0)),
+    hour=st.times(timezones=st.none() | offsets()).map(lambda time: time.replace(fold=0)),
     duration=st.timedeltas(),
     uuid=st.uuids(),
     data=st.binary(max_size=50),

@@ -129,7 +129,7 @@ THE_REST = st.builds(
 CODECS = ValueCodecs(
     text_formats={
         IPv4Address: TextFormat(str, IPv4Address),
-        Sku: TextFormat(lambda one: one.text, Sku),
+        Sku: TextFormat(lambda sku: sku.text, Sku),
     }
 )
 SERIALIZER = OrjsonEventSerializer(EventTypeRegistry(codecs=CODECS))
@@ -191,7 +191,7 @@ class Code:
         self.event = type("Event", (DomainEvent,), namespace, name="test.event")
         self.serializer = OrjsonEventSerializer(EventTypeRegistry(self.event, codecs=CODECS))
         self.schema = canonical(self.serializer.schema_of(self.event))
-        events = [self.event(aggregate_id="1", title=one) for one in VALUES[annotation]]
+        events = [self.event(aggregate_id="1", title=title) for title in VALUES[annotation]]
         self.payloads = list(map(self.serializer.serialize, events))
 
     def reads(self, payload):
@@ -241,7 +241,7 @@ def test_the_samples_of_a_schema_can_be_decoded(codes):
     for code in codes:
         samples = samples_of(code.schema)
         assert samples
-        assert all(code.reads(json.dumps(one).encode()) for one in samples), code.annotation
+        assert all(code.reads(json.dumps(sample).encode()) for sample in samples), code.annotation
 
 
 def test_a_recursive_event_has_its_fields_at_the_root():

@@ -59,7 +59,10 @@ def test_timers_and_sagas_are_recorded_and_a_relay_keeps_the_saga_gauges(metrics
     assert total(metrics, "timer_oldest_overdue_age_seconds") == 60
     assert total(metrics, "timers_fired_total", kind="timeout", event_type="overdue") == 1
     assert total(metrics, "timer_lateness_seconds_sum", kind="timeout") == 30
-    assert [total(metrics, "saga_instances", state=one) for one in ("running", "waiting")] == [3, 2]
+    assert [total(metrics, "saga_instances", state=state) for state in ("running", "waiting")] == [
+        3,
+        2,
+    ]
     assert total(metrics, "saga_oldest_running_age_seconds", saga="checkout") == 120
     assert total(metrics, "saga_events_ignored_total", saga="checkout", reason="completed") == 1
     assert total(metrics, "messages_unrecognized_total", group="shop") == 1
@@ -189,7 +192,9 @@ def test_the_number_of_event_types_is_limited(metrics, caplog):
 def test_the_gauges_of_a_removed_subscriber_disappear(metrics):
     def report(group, *names):
         state = {"pending": 7, "retrying": 2, "failed": 1, "oldest_pending_age": _MINUTE}
-        backlogs = [SubscriberBacklog(group=group, name=one, paused=True, **state) for one in names]
+        backlogs = [
+            SubscriberBacklog(group=group, name=name, paused=True, **state) for name in names
+        ]
         PrometheusMetrics(metrics.registry).subscriber_backlogs(group, backlogs)
 
     report("shop", "kept", "removed")

@@ -58,7 +58,7 @@ def request(method, path):
 def query(expression):
     """Return the values of an instant query, without NaN."""
     found = json.loads(request("GET", f"/api/v1/query?{urlencode({'query': expression})}"))
-    values = [float(one["value"][1]) for one in found["data"]["result"]]
+    values = [float(series["value"][1]) for series in found["data"]["result"]]
     return [value for value in values if not math.isnan(value)]
 
 

@@ -303,10 +303,10 @@ def test_concurrent_resolutions_return_the_same_instance() -> None:
 
 
 def test_two_containers_share_no_services() -> None:
-    one, other = punq.Container(), punq.Container()
-    for container in (one, other):
+    first, second = punq.Container(), punq.Container()
+    for container in (first, second):
         register_ports(container)
         register_core_services(container)
 
-    assert one.resolve(OutboxRelay) is not other.resolve(OutboxRelay)
-    assert one.resolve(BrokerHealth) is not other.resolve(BrokerHealth)
+    assert first.resolve(OutboxRelay) is not second.resolve(OutboxRelay)
+    assert first.resolve(BrokerHealth) is not second.resolve(BrokerHealth)

@@ -82,7 +82,9 @@ def an_app(engine, **options):
 
 
 def durable_rows(connection):
-    return [row for one in durable_tables(_METADATA) for row in connection.execute(one.select())]
+    return [
+        row for table in durable_tables(_METADATA) for row in connection.execute(table.select())
+    ]
 
 
 def buy(app, *order_ids):
@@ -139,8 +141,8 @@ def test_a_dead_letter_blocks_only_its_subscriber_and_aggregate(app, outbox):
         outbox.advance(dt.timedelta(days=1))
     outbox.advance(dt.timedelta(days=1), raise_errors=False)
 
-    assert [one.retry_in / SECOND for one in outbox.retries] == [1, 2, 3]
-    dead = [(one.event.aggregate_id, one.attempt) for one in outbox.dead_letters]
+    assert [retry.retry_in / SECOND for retry in outbox.retries] == [1, 2, 3]
+    dead = [(letter.event.aggregate_id, letter.attempt) for letter in outbox.dead_letters]
     assert dead == [("o-2", 1), ("o-1", 4)]
     assert_events(calls, [packed("o-3")])
     assert len(audited) == 3
@@ -151,7 +153,7 @@ def test_a_batch_is_filtered_and_split_around_a_failing_event(app, outbox):
 
     @app.subscriber("search", batch_size=4, condition=lambda event: event.aggregate_id != "b")
     def index(events: list[OrderPaid | ParcelPacked]):
-        batches.append("".join(one.aggregate_id for one in events))
+        batches.append("".join(event.aggregate_id for event in events))
         if "d" in batches[-1]:
             raise KeyError(batches[-1])
 

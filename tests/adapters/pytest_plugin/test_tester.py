@@ -131,7 +131,9 @@ async def create_tables(app):
 
 
 def rows_in(connection):
-    return sum(len(connection.execute(one.select()).all()) for one in Base.metadata.sorted_tables)
+    return sum(
+        len(connection.execute(table.select()).all()) for table in Base.metadata.sorted_tables
+    )
 
 
 def buy(app, order_id="o-1"):

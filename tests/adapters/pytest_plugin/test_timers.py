@@ -86,7 +86,7 @@ def test_timers_delays_and_retries_run_in_time_order(app, rolls_back, outbox_tes
     lend(app, "after", after=INSTANT)
     with app.engine.connect() as connection:
         tables = durable_tables(Base.metadata)
-        rows = [row for one in tables for row in connection.execute(one.select())]
+        rows = [row for table in tables for row in connection.execute(table.select())]
     assert [
         (row.outbox, row.due_at.replace(tzinfo=row.due_at.tzinfo or dt.UTC) < outbox.now)
         for row in rows
@@ -119,7 +119,10 @@ def test_equal_absolute_times_fire_together_and_the_end_of_a_day_stays_exact(app
     with app.engine.connect() as connection:
         times = connection.scalars(sa.select(durable_tables(Base.metadata).timers.c.fire_at))
         assert len(set(times)) == 2
-    assert {one.aggregate_id for one in outbox.advance(end - outbox.now - INSTANT)} == {"a", "b"}
+    assert {event.aggregate_id for event in outbox.advance(end - outbox.now - INSTANT)} == {
+        "a",
+        "b",
+    }
     assert_events(outbox.advance(INSTANT), [Due(aggregate_id="end")])
 
 
@@ -130,7 +133,7 @@ def test_every_tick_fires_and_waits_for_the_end_of_an_outage(app, outbox):
     with outbox.outage():
         assert outbox.advance(180 * MINUTE) == []
 
-    assert [(one.occurred_at - hour) / MINUTE for one in outbox.deliver()] == [60, 120, 180]
+    assert [(event.occurred_at - hour) / MINUTE for event in outbox.deliver()] == [60, 120, 180]
 
 
 def test_an_early_event_expires(app, outbox):
@@ -141,7 +144,7 @@ def test_an_early_event_expires(app, outbox):
     with pytest.raises(SagaCorrelationError, match="has not started"):
         outbox.advance(INSTANT)
 
-    assert_events([one.event for one in outbox.dead_letters], [Returned(aggregate_id="a")])
+    assert_events([letter.event for letter in outbox.dead_letters], [Returned(aggregate_id="a")])
 
 
 @pytest.mark.parametrize("change", [{"payload": "{"}, {"event_type": "renamed"}])

@@ -11,7 +11,7 @@ from tests.support.shops.rabbitmq import a_message
 
 
 def _sent(confirms: Confirms, count: int, *, call: Call | None = None) -> list[Publication]:
-    publications = [_publication(f"event-{each}") for each in range(count)]
+    publications = [_publication(f"event-{number}") for number in range(count)]
     for publication in publications:
         confirms.sent(publication)
         (call or Call()).take(publication)
@@ -135,7 +135,7 @@ def test_the_retention_of_late_confirmations_is_bounded(
 
     confirms.acked(3, True)
 
-    kept = [confirms.earlier_attempt(each.identity) for each in publications[:2]]
+    kept = [confirms.earlier_attempt(publication.identity) for publication in publications[:2]]
     assert kept == [None, publications[1]]
     monkeypatch.setattr(confirms_module, "_LATE_SECONDS", 0.0)
     assert confirms.earlier_attempt(publications[2].identity) is None

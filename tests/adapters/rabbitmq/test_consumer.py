@@ -324,16 +324,16 @@ def test_several_queues_are_shared_among_members_and_keep_each_aggregate_in_orde
     members: ExitStack, space: Space
 ) -> None:
     warehouses = [Warehouse(), Warehouse()]
-    events = [a_member(members, space, each, queues=4) for each in warehouses]
+    events = [a_member(members, space, warehouse, queues=4) for warehouse in warehouses]
     aggregates = [f"order-{number}" for number in range(40)]
 
     for number in range(5):
         for of in aggregates:
             publish(events[0], number, of=of)
 
-    eventually(lambda: sum(len(each.done) for each in warehouses) == 200)
+    eventually(lambda: sum(len(warehouse.done) for warehouse in warehouses) == 200)
     for of in aggregates:
-        assert sorted(each.numbers(of) for each in warehouses) == [[], [0, 1, 2, 3, 4]]
+        assert sorted(warehouse.numbers(of) for warehouse in warehouses) == [[], [0, 1, 2, 3, 4]]
     assert all(space.client.has_queue(f"{space.group}-{number}") for number in range(1, 5))
 
 

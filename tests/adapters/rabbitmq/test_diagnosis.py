@@ -22,7 +22,7 @@ def findings(space, **changes):
 
 def test_missing_objects_matter_only_if_they_are_not_declared(space):
     assert findings(space) == []
-    assert [one.problem for one in findings(space, topology=TopologyMode.CHECK)] == [
+    assert [finding.problem for finding in findings(space, topology=TopologyMode.CHECK)] == [
         f"exchange {space.exchange} does not exist",
         f"exchange {space.group} does not exist",
         f"exchange {space.group}-dead-letter does not exist",

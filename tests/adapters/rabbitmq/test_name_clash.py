@@ -83,7 +83,7 @@ def test_an_application_without_subscribers_may_use_the_name(space, tmp_path):
     with an_application(space, tmp_path, group=name) as app, app:
         record(app, an_order_paid())
         assert app.wait_until_idle()
-        findings = [one for result in app.run_checks() for one in result.findings]
+        findings = [finding for result in app.run_checks() for finding in result.findings]
 
     assert findings == an_event_manager(name, consumer_group=name).diagnose([name]) == []
     assert len(space.client.messages(queue)) == 1
@@ -92,6 +92,6 @@ def test_an_application_without_subscribers_may_use_the_name(space, tmp_path):
 def test_doctor_reports_the_clash_of_an_application_with_subscribers(space, tmp_path):
     with an_application(space, tmp_path, group=space.exchange) as app:
         app.subscriber("packing", event_type=OrderPaid)(lambda _: None)
-        (finding,) = [one for result in app.run_checks() for one in result.findings]
+        (finding,) = [finding for result in app.run_checks() for finding in result.findings]
 
     assert "rename the consumer group" in finding.fix

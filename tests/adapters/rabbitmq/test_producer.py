@@ -310,7 +310,7 @@ def test_many_threads_share_one_connection(space: Space) -> None:
             ]
 
         with ThreadPoolExecutor(8) as threads:
-            receipts = [each for found in threads.map(publish, range(8)) for each in found]
+            receipts = [receipt for found in threads.map(publish, range(8)) for receipt in found]
 
     assert len(set(receipts)) == 480
     assert len({receipt.text.split(" on ")[1] for receipt in receipts}) == 1
@@ -344,7 +344,7 @@ def test_an_event_that_closes_the_channel_does_not_fail_other_threads(
 
     with events, ThreadPoolExecutor(4) as threads:
         troubled = threads.submit(trouble)
-        answers = [each for found in threads.map(publish, range(3)) for each in found]
+        answers = [answer for found in threads.map(publish, range(3)) for answer in found]
         stop.set()
         assert troubled.result(10) > 0
     assert kinds(answers) == [Receipt] * 450

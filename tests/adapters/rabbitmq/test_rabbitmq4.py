@@ -199,7 +199,9 @@ def test_reading_does_not_renew_an_unlimited_queue(space):
     wait_for(space, f"{space.group}-dead-letter", 1)
     (found,) = space.client.messages(f"{space.group}-dead-letter")
     assert found.headers["x-delivery-count"] > 25
-    assert {one.check for one in a_consumer(space).diagnose([space.exchange])} <= {"dead-letters"}
+    assert {finding.check for finding in a_consumer(space).diagnose([space.exchange])} <= {
+        "dead-letters"
+    }
 
 
 def test_the_documented_operator_permissions_are_required_and_sufficient(broker, space):
@@ -209,7 +211,9 @@ def test_the_documented_operator_permissions_are_required_and_sufficient(broker,
     name = put_letters(space, 1)
     queue = a_queue(space, url=broker.url.replace("guest", "restricted"))
     (warning,) = (
-        one for one in a_consumer(space).diagnose([space.exchange]) if one.check != "dead-letters"
+        finding
+        for finding in a_consumer(space).diagnose([space.exchange])
+        if finding.check != "dead-letters"
     )
     assert "set_policy" in warning.fix
 

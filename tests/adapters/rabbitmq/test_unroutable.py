@@ -64,13 +64,22 @@ def test_discarded_events_are_counted_and_logged_once_per_type(space, caplog):
 
     manager = attrs.evolve(an_event_manager(space.exchange, unroutable="discard"), metrics=metrics)
     with manager:
-        receipts = manager.publish_many([a_stored_event(event_type=one) for one in types])
+        receipts = manager.publish_many(
+            [a_stored_event(event_type=event_type) for event_type in types]
+        )
         manager.publish(an_order_paid())
 
-    assert [one.text.startswith("discarded") for one in receipts] == [True, False, True, True]
+    assert [receipt.text.startswith("discarded") for receipt in receipts] == [
+        True,
+        False,
+        True,
+        True,
+    ]
     assert len(space.client.messages(queue)) == 1
-    assert [metrics.count("event_discarded", event_type=one) for one in types[1:]] == [0, 3, 1]
-    warnings = [one.getMessage() for one in caplog.records if one.levelname == "WARNING"]
+    assert [
+        metrics.count("event_discarded", event_type=event_type) for event_type in types[1:]
+    ] == [0, 3, 1]
+    warnings = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
     assert [text.split()[1] for text in warnings] == ["shop.order.paid", "shop.order.placed"]
 
 

@@ -44,7 +44,7 @@ def test_a_read_omits_letters_that_arrive_later(client, queue):
     first = next(letters)
     client.xadd(f"{queue.group}-dead-letter", {"data": "late"})
 
-    assert [one.message_id for one in (first, *letters)] == [str(n) for n in range(60)]
+    assert [letter.message_id for letter in (first, *letters)] == [str(n) for n in range(60)]
 
 
 def test_a_lost_connection_is_an_error_and_not_a_shorter_list(queue, gate):

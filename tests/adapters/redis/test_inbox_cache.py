@@ -37,12 +37,12 @@ class TestContract(InboxCacheContract):
 @pytest.mark.service("redis")
 def test_namespaces_are_isolated() -> None:
     name = f"test-{secrets.token_hex(6)}"
-    one, same, other = _cache(name), _cache(name), _cache(f"{name}:4")
-    one.note("ship", "1")
+    writer, same, other = _cache(name), _cache(name), _cache(f"{name}:4")
+    writer.note("ship", "1")
 
     assert same.is_known("ship", "1")
     assert not other.is_known("ship", "1")
-    for cache in (one, same, other):
+    for cache in (writer, same, other):
         cache.close()
 
 

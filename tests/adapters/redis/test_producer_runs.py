@@ -58,7 +58,7 @@ def a_run(count, **changes):
 
 
 def kinds(results):
-    return [[type(one) for one in own] for own in results]
+    return [[type(result) for result in own] for own in results]
 
 
 def stored_ids(client, topic):
@@ -78,7 +78,7 @@ def test_the_relay_sends_a_hot_aggregate_with_one_command(own, admin):
     with an_event_manager("shop", url=own.url) as manager:
         assert relay_all(manager, run).sent == 200
 
-    assert stored_ids(admin, "shop") == [one.message_id for one in run]
+    assert stored_ids(admin, "shop") == [message.message_id for message in run]
     assert admin.info("commandstats")["cmdstat_eval"]["calls"] == 1
 
 
@@ -88,7 +88,9 @@ def test_each_receipt_names_its_entry_even_after_the_script_cache_is_flushed(own
         admin.script_flush()
         (second,) = manager.publish_runs([a_run(2)])
 
-    assert [*first, *second] == [Receipt(f"{one.decode()} on shop") for one in ids(admin, "shop")]
+    assert [*first, *second] == [
+        Receipt(f"{entry_id.decode()} on shop") for entry_id in ids(admin, "shop")
+    ]
 
 
 @pytest.mark.parametrize("failing", ["broken", "unknown"])
@@ -157,5 +159,7 @@ def test_a_user_without_eval_publishes_one_event_at_a_time(own, admin, caplog):
         assert relay_all(manager, run).sent == 5
         assert not manager.publishes_runs
 
-    assert stored_ids(admin, "shop") == [one.message_id for one in run]
-    assert [(one.levelname, "EVAL" in one.message) for one in caplog.records] == [("INFO", True)]
+    assert stored_ids(admin, "shop") == [message.message_id for message in run]
+    assert [(record.levelname, "EVAL" in record.message) for record in caplog.records] == [
+        ("INFO", True)
+    ]

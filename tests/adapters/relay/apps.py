@@ -137,7 +137,7 @@ def one_broker_down_and_no_retention() -> RelayApplication:
 
     class Report(PrintingLifecycle):
         def shutdown(self) -> None:
-            say(f"rows: {[one.message_id for one in relay.store.messages()]}")
+            say(f"rows: {[message.message_id for message in relay.store.messages()]}")
 
     config = OutboxRelayConfig(retention=dt.timedelta(microseconds=1))
     relay = attrs.evolve(a_relay(Publisher()), config=config)

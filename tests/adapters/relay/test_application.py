@@ -10,7 +10,7 @@ APPS = "tests.adapters.relay.apps"
 def test_a_factory_creates_the_application() -> None:
     application = load_application(f"{APPS}:with_lifecycles")
 
-    assert [repr(one) for one in application.lifecycles] == [
+    assert [repr(lifecycle) for lifecycle in application.lifecycles] == [
         repr(PrintingLifecycle("a")),
         repr(PrintingLifecycle("b")),
     ]

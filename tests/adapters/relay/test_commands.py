@@ -39,7 +39,7 @@ class Operator:
         self.store.store(messages)
         claimed = self.store.claim_pending(batch_size=100, lease=dt.timedelta(minutes=1))
         assert len(claimed) == len(messages)
-        self.store.mark_failed([FailedTry(claimed=one, error=error) for one in claimed])
+        self.store.mark_failed([FailedTry(claimed=row, error=error) for row in claimed])
 
     def status(self, message_id: str) -> OutboxStatus:
         entry = self.store.find(message_id)

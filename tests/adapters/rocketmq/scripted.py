@@ -65,9 +65,9 @@ def route(brokers, *, without_master=(), queue_count=2, **more):
         "brokerDatas": [
             {
                 "brokerName": name,
-                "brokerAddrs": {"1" if name in without_master else "0": one.address},
+                "brokerAddrs": {"1" if name in without_master else "0": broker.address},
             }
-            for name, one in brokers.items()
+            for name, broker in brokers.items()
         ],
         "queueDatas": [{"brokerName": name, **queues} for name in brokers],
     }

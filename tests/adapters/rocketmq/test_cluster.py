@@ -155,7 +155,7 @@ def test_diagnose_finds_wrong_credentials_and_missing_or_unpinned_topics(cluster
     assert (missing.check, missing.severity) == ("topics", "error")
     assert "topic missing does not exist" in missing.problem
     findings = wrong.diagnose([topic])
-    assert [one.check for one in findings] == ["broker", "broker"]
+    assert [finding.check for finding in findings] == ["broker", "broker"]
     assert "rocketmq.secret-key" in findings[0].fix
     assert "wrong-secret" not in str(findings)
 
@@ -190,7 +190,7 @@ def test_only_the_aggregates_of_a_dead_broker_wait_and_they_use_no_attempts(
     for aggregate in map(str, range(20)):
         queue = jump_consistent_hash(java_hash_code(aggregate), 2 * QUEUES_PER_BROKER)
         (on_a if queue < QUEUES_PER_BROKER else on_b).append(aggregate)
-    waiting = [a_stored_event(aggregate_id=each) for each in on_a]
+    waiting = [a_stored_event(aggregate_id=aggregate_id) for aggregate_id in on_a]
     cluster.create_topic("on-both-dead-letter", *_BROKERS, pinned=True)
     cluster.brokers["broker-a"].kill()
     assert holds(lambda: cluster.live_brokers(topic) == 1, _DEADLINE)
@@ -199,7 +199,9 @@ def test_only_the_aggregates_of_a_dead_broker_wait_and_they_use_no_attempts(
         def are_sent():
             database.pass_time(dt.timedelta(minutes=1))
             relay.run_once()
-            return all(store.find(each.message_id).status is OutboxStatus.SENT for each in messages)
+            return all(
+                store.find(message.message_id).status is OutboxStatus.SENT for message in messages
+            )
 
         assert holds(are_sent, _DEADLINE)
 
@@ -213,7 +215,7 @@ def test_only_the_aggregates_of_a_dead_broker_wait_and_they_use_no_attempts(
         )
         store.store(waiting)
         try:
-            assert [one.problem for one in manager.diagnose([topic])] == [
+            assert [finding.problem for finding in manager.diagnose([topic])] == [
                 f"broker broker-a of topic {topic} is down"
             ]
             reader = an_event_manager(topic, consumer_group="on-both", **settings)
@@ -221,7 +223,8 @@ def test_only_the_aggregates_of_a_dead_broker_wait_and_they_use_no_attempts(
                 ids(reader.dead_letter_queue())
             for version in range(1, 5):
                 flowing = [
-                    a_stored_event(aggregate_id=each, aggregate_version=version) for each in on_b
+                    a_stored_event(aggregate_id=aggregate_id, aggregate_version=version)
+                    for aggregate_id in on_b
                 ]
                 store.store(flowing)
                 relay_until_sent(flowing)

@@ -75,8 +75,10 @@ def test_a_copy_goes_to_the_queue_of_its_aggregate_and_a_marker_to_that_of_its_l
 
     messages = stored_messages(topic)
     assert len(messages) == 12
-    assert len({(one.properties["ce_subject"], one.queue) for one in messages}) == 6
-    copy = next(one.properties for one in messages if "dead_letter_at" in one.properties)
+    assert len({(message.properties["ce_subject"], message.queue) for message in messages}) == 6
+    copy = next(
+        message.properties for message in messages if "dead_letter_at" in message.properties
+    )
     assert copy["ce_consumergroup"] == queue.group
     assert [name for name in copy if name.startswith("dead_letter_")] == ["dead_letter_at"]
     marker = stored_messages(f"{queue.group}-dead-letter")[-1]
@@ -113,7 +115,9 @@ def test_a_body_that_the_native_client_compressed_is_decompressed(queue, events)
     warm_up(events, topic)
     events._producer.send(a_message(topic=topic, body=body))
 
-    assert holds(lambda: [one.payload for one in queue.read()] == [body], dt.timedelta(seconds=10))
+    assert holds(
+        lambda: [letter.payload for letter in queue.read()] == [body], dt.timedelta(seconds=10)
+    )
 
 
 @pytest.mark.parametrize(
@@ -177,8 +181,8 @@ def test_a_name_server_that_is_down_is_skipped_and_reported(queue):
         closed.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{closed.getsockname()[1]}"
         alone, both = (
-            an_event_manager("events", name_server=each, consumer_group=queue.group)
-            for each in (address, f"{address};{servers.rocketmq_name_server()}")
+            an_event_manager("events", name_server=name_server, consumer_group=queue.group)
+            for name_server in (address, f"{address};{servers.rocketmq_name_server()}")
         )
 
         assert len(ids(both.dead_letter_queue())) == 1
@@ -186,5 +190,7 @@ def test_a_name_server_that_is_down_is_skipped_and_reported(queue):
             ids(alone.dead_letter_queue())
         findings = alone.diagnose(["events"]) + both.diagnose([])
 
-    assert [one.severity for one in findings] == ["error", "warning"]
-    assert all(address in one.problem and "rocketmq.name-server" in one.fix for one in findings)
+    assert [finding.severity for finding in findings] == ["error", "warning"]
+    assert all(
+        address in finding.problem and "rocketmq.name-server" in finding.fix for finding in findings
+    )

@@ -32,7 +32,7 @@ def server():
 
 
 def _client(*name_servers):
-    addresses = ";".join(one.address for one in name_servers)
+    addresses = ";".join(server.address for server in name_servers)
     return remoting_client(
         a_config(name_server=addresses, send_msg_timeout=dt.timedelta(seconds=60))
     )
@@ -129,11 +129,13 @@ def test_the_commands_use_the_name_servers_that_respond(server, caplog):
     first = manager.create_topics([topic], TopicOptions(queues=1))
     second = manager.create_topics([topic], TopicOptions(queues=1))
 
-    assert {one.status for one in first} == {"created"}
-    assert {one.status for one in second} == {"exists"}
+    assert {result.status for result in first} == {"created"}
+    assert {result.status for result in second} == {"exists"}
     assert f"cannot reach RocketMQ at {dead.address}" in caplog.text
-    assert eventually(lambda: {one.check for one in manager.diagnose([topic])} == {"broker"})
-    assert {one.severity for one in manager.diagnose([topic])} == {"warning"}
+    assert eventually(
+        lambda: {finding.check for finding in manager.diagnose([topic])} == {"broker"}
+    )
+    assert {finding.severity for finding in manager.diagnose([topic])} == {"warning"}
 
 
 def _two_brokers(server, topics):
@@ -142,8 +144,8 @@ def _two_brokers(server, topics):
     tables = {"topicConfigTable": dict.fromkeys(topics, queues), "subscriptionGroupTable": {}}
     brokers = {name: server(lambda *_: {"code": 0, "body": tables}) for name in "ab"}
     listed = {
-        name: {"cluster": "shop", "brokerAddrs": {"0": one.address}}
-        for name, one in brokers.items()
+        name: {"cluster": "shop", "brokerAddrs": {"0": broker.address}}
+        for name, broker in brokers.items()
     }
     return brokers, {"code": 0, "body": {"brokerAddrTable": listed}}
 
@@ -161,7 +163,7 @@ def test_no_topic_is_pinned_while_a_name_server_would_miss_the_pin(server):
     assert result.status == "failed"
     assert f"name server {dead.address} is unreachable" in result.detail
     assert not any("value" in fields for fields in working.requests)
-    assert not any("topic" in fields for one in brokers.values() for fields in one.requests)
+    assert not any("topic" in fields for broker in brokers.values() for fields in broker.requests)
 
 
 def test_a_pinned_topic_exists_despite_a_dead_and_a_restarted_name_server(server):

@@ -64,7 +64,7 @@ def _stored(cluster, topic, count):
     """Wait for this many messages, and return each one with its queue number."""
     queues = queues_of(remoting_client(a_config(name_server=cluster.name_server.address)), topic)
     holds(lambda: sum(len(queue.offsets()) for queue in queues) >= count, _DEADLINE)
-    found = [(queue.number, one) for queue in queues for one in queue.read(queue.offsets())]
+    found = [(queue.number, message) for queue in queues for message in queue.read(queue.offsets())]
     assert len(found) == count
     return found
 
@@ -78,11 +78,16 @@ def test_runs_are_stored_once_in_order_and_with_their_own_key(cluster, settings,
 
     with an_event_manager(topic, **settings) as manager:
         for _ in range(2):  # before and after the topic's type is known
-            runs = [[a_stored_event(aggregate_id=one) for _ in range(length)] for one in aggregates]
+            runs = [
+                [a_stored_event(aggregate_id=aggregate_id) for _ in range(length)]
+                for aggregate_id in aggregates
+            ]
             results = manager.publish_runs(runs)
-            assert [list(map(type, one)) for one in results] == [[Receipt] * length] * len(runs)
+            assert [list(map(type, run_results)) for run_results in results] == [
+                [Receipt] * length
+            ] * len(runs)
             for run in runs:
-                sent[run[0].aggregate_id] += [one.message_id for one in run]
+                sent[run[0].aggregate_id] += [message.message_id for message in run]
 
     stored = {}
     for queue, message in _stored(cluster, topic, 2 * length * len(aggregates)):
@@ -218,7 +223,7 @@ def test_a_pin_that_the_proxy_hides_is_not_reported_as_missing(cluster, settings
         results = manager.publish_runs(runs)
         (finding,) = manager.diagnose([topic])
 
-    assert [list(map(type, one)) for one in results] == [[Receipt] * 2] * 20
+    assert [list(map(type, run_results)) for run_results in results] == [[Receipt] * 2] * 20
     for text in (finding.problem, caplog.text):
         assert "does not report pins" in text
 

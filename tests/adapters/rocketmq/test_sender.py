@@ -48,27 +48,30 @@ def _run(aggregate, count, **changes):
 
 
 def _ids(topic, aggregate):
-    stored = [one.properties for one in stored_messages(topic)]
-    return [one["ce_id"] for one in stored if one["ce_subject"] == aggregate]
+    stored = [message.properties for message in stored_messages(topic)]
+    return [properties["ce_id"] for properties in stored if properties["ce_subject"] == aggregate]
 
 
 def test_both_senders_store_the_same_message_in_the_same_queue(events, builtin, topic):
     aggregates = [*(f"order-{number}" for number in range(12)), "订单 😀", 'a"\\b']
     messages = [
-        a_stored_event(aggregate_id=one, headers={"correlation-id": "ü"}) for one in aggregates
+        a_stored_event(aggregate_id=aggregate_id, headers={"correlation-id": "ü"})
+        for aggregate_id in aggregates
     ]
-    receipts = [manager.publish_stored(one) for manager in (events, builtin) for one in messages]
-    for run in builtin.publish_runs([[one, one] for one in messages]):
+    receipts = [
+        manager.publish_stored(message) for manager in (events, builtin) for message in messages
+    ]
+    for run in builtin.publish_runs([[message, message] for message in messages]):
         receipts += run
 
-    stored = {one.properties["UNIQ_KEY"]: one for one in stored_messages(topic)}
+    stored = {message.properties["UNIQ_KEY"]: message for message in stored_messages(topic)}
     copies = {}
     for receipt in receipts:
         message_id, offset, on = _RECEIPT.fullmatch(receipt.text).groups()
-        one = stored.pop(message_id)
-        assert (one.offset, topic) == (int(offset), on)
-        properties = {**one.properties, **dict.fromkeys(("UNIQ_KEY", *_REQUEST_PROPERTIES), "")}
-        copies.setdefault(properties["ce_id"], []).append((one.queue, one.body, properties))
+        copy = stored.pop(message_id)
+        assert (copy.offset, topic) == (int(offset), on)
+        properties = {**copy.properties, **dict.fromkeys(("UNIQ_KEY", *_REQUEST_PROPERTIES), "")}
+        copies.setdefault(properties["ce_id"], []).append((copy.queue, copy.body, properties))
     assert not stored
     for message in messages:
         native, *others = copies[message.message_id]
@@ -80,16 +83,16 @@ def test_concurrent_runs_keep_their_order(builtin, topic):
         runs = [_run(f"{thread}-{number}", 15) for number in range(10)]
         for start in (0, 5, 10):
             results = builtin.publish_runs([run[start : start + 5] for run in runs])
-            assert [list(map(type, one)) for one in results] == [[Receipt] * 5] * 10
+            assert [list(map(type, run_results)) for run_results in results] == [[Receipt] * 5] * 10
         return runs
 
     with ThreadPoolExecutor(4) as threads:
         runs = [run for own in threads.map(publish, range(4)) for run in own]
 
     stored = {}
-    for one in stored_messages(topic):
-        stored.setdefault(one.properties["ce_subject"], []).append(one.properties["ce_id"])
-    assert stored == {run[0].aggregate_id: [one.message_id for one in run] for run in runs}
+    for message in stored_messages(topic):
+        stored.setdefault(message.properties["ce_subject"], []).append(message.properties["ce_id"])
+    assert stored == {run[0].aggregate_id: [message.message_id for message in run] for run in runs}
 
 
 def test_a_run_ends_before_an_invalid_message_which_fails_when_it_is_first(builtin, topic):
@@ -100,7 +103,7 @@ def test_a_run_ends_before_an_invalid_message_which_fails_when_it_is_first(built
 
     assert (type(error), error.event_id) == (EventRejectedError, run[2].message_id)
     assert isinstance(other, Receipt)
-    assert _ids(topic, "a") == [one.message_id for one in run[:2]]
+    assert _ids(topic, "a") == [message.message_id for message in run[:2]]
 
 
 def test_a_run_ends_at_another_topic(topic):
@@ -109,7 +112,9 @@ def test_a_run_ends_at_another_topic(topic):
     types = ["shop.order.paid", "shop.order.settled", "shop.order.placed", "shop.order.paid"]
 
     with RocketMqEventManager(a_config(**_BUILTIN), ShopSerializer(), topics) as manager:
-        (results,) = manager.publish_runs([[a_stored_event(event_type=one) for one in types]])
+        (results,) = manager.publish_runs(
+            [[a_stored_event(event_type=event_type) for event_type in types]]
+        )
 
     assert len(results) == len(stored_messages(topic)) == 2
 
@@ -120,7 +125,11 @@ def test_large_messages_are_split_across_batches(builtin):
 
     results = builtin.publish_runs([*runs, _run("same", 2, payload=b"x" * MAX_BODY_BYTES)])
 
-    assert [list(map(type, one)) for one in results] == [[Receipt] * 2, [Receipt] * 2, [Receipt]]
+    assert [list(map(type, run_results)) for run_results in results] == [
+        [Receipt] * 2,
+        [Receipt] * 2,
+        [Receipt],
+    ]
 
 
 def test_the_first_send_creates_a_missing_topic_with_four_queues():
@@ -130,8 +139,10 @@ def test_the_first_send_creates_a_missing_topic_with_four_queues():
 
     stored = stored_messages(topic)
     assert len(stored) == 40
-    for one in stored:
-        assert one.queue == jump_consistent_hash(java_hash_code(one.properties["ce_subject"]), 4)
+    for message in stored:
+        assert message.queue == jump_consistent_hash(
+            java_hash_code(message.properties["ce_subject"]), 4
+        )
 
 
 def test_a_delayed_message_passes_through_the_brokers_schedule(builtin, topic):

@@ -75,7 +75,10 @@ def test_only_the_message_above_the_brokers_limit_is_rejected(topic, settings):
         results = manager.publish_runs([[small, large], [large, small]])
         ((after,),) = manager.publish_runs([[small]])
 
-    assert [list(map(type, one)) for one in results] == [[Receipt], [EventRejectedError]]
+    assert [list(map(type, run_results)) for run_results in results] == [
+        [Receipt],
+        [EventRejectedError],
+    ]
     assert " at offset 1 " in after.text  # nothing of the batch was stored
 
 
@@ -89,12 +92,14 @@ def test_a_missing_topic_is_not_created_if_the_brokers_forbid_it(settings):
 
 def test_aggregates_keep_their_queues_while_a_broker_is_dead(cluster, topic, settings, monkeypatch):
     monkeypatch.setattr(sender_routes, "REFRESH_SECONDS", 0)
-    queues = {jump_consistent_hash(java_hash_code(str(one)), 8): str(one) for one in range(99)}
+    queues = {
+        jump_consistent_hash(java_hash_code(str(number)), 8): str(number) for number in range(99)
+    }
     runs = [[a_stored_event(aggregate_id=queues[queue])] for queue in range(8)]
     offsets = [[] for _ in runs]
 
     def publish():
-        results = [one for (one,) in manager.publish_runs(runs)]
+        results = [result for (result,) in manager.publish_runs(runs)]
         for own, result in zip(offsets, results, strict=True):
             if isinstance(result, Receipt):
                 own.append(int(result.text.split()[3]))

@@ -33,7 +33,9 @@ _DEADLINE = dt.timedelta(seconds=60)
 _SHORT = dt.timedelta(milliseconds=100)
 _FUZZING = settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 _UNKNOWN_TOPIC = {"code": 17}
-_IN_QUEUE = {jump_consistent_hash(java_hash_code(str(one)), 4): str(one) for one in range(50)}
+_IN_QUEUE = {
+    jump_consistent_hash(java_hash_code(str(number)), 4): str(number) for number in range(50)
+}
 _ON_A, _ON_B = _IN_QUEUE[0], _IN_QUEUE[3]
 
 
@@ -54,7 +56,7 @@ def server(stack):
 @pytest.fixture
 def connect(stack):
     def connect(*name_servers, timeout=_DEADLINE, **changes):
-        addresses = ";".join(one.address for one in name_servers)
+        addresses = ";".join(server.address for server in name_servers)
         manager = an_event_manager(
             "shop", name_server=addresses, sender="builtin", send_msg_timeout=timeout, **changes
         )
@@ -74,7 +76,12 @@ def names(server, broker):
 
 
 def _results(manager, *aggregates):
-    return [one for (one,) in manager.publish_runs([[_event(each)] for each in aggregates])]
+    return [
+        result
+        for (result,) in manager.publish_runs(
+            [[_event(aggregate_id)] for aggregate_id in aggregates]
+        )
+    ]
 
 
 def _kinds(manager, *aggregates):
@@ -143,9 +150,13 @@ def test_a_rejected_batch_fails_only_the_offending_message(connect, names, broke
 
     results = manager.publish_runs(runs)
 
-    assert [list(map(type, one)) for one in results] == [[Receipt], [Receipt], [kind]]
+    assert [list(map(type, run_results)) for run_results in results] == [
+        [Receipt],
+        [Receipt],
+        [kind],
+    ]
     assert results[2][0].event_id == poison.message_id
-    assert [one.get("batch") for one in broker.requests] == ["true", None, None, None]
+    assert [request.get("batch") for request in broker.requests] == ["true", None, None, None]
 
 
 def test_a_topic_type_is_learned_from_one_rejection(connect, names, broker):
@@ -155,7 +166,7 @@ def test_a_topic_type_is_learned_from_one_rejection(connect, names, broker):
     for _ in range(2):
         manager.publish_stored(_event())
 
-    assert [one.get("batch") for one in broker.requests] == [None, "true", "true"]
+    assert [request.get("batch") for request in broker.requests] == [None, "true", "true"]
 
 
 def test_senders_use_different_request_ids_because_old_proxies_mix_them(connect, names, broker):
@@ -173,7 +184,7 @@ def test_responses_may_arrive_in_any_order(connect, names, broker):
             {"opaque": broker.request_ids[1], "code": 0, "extFields": {"queueOffset": "7"}},
             {"opaque": broker.request_ids[0], "code": 13},
         ]
-        return b"".join(framed({"flag": 1, **one}) for one in responses)
+        return b"".join(framed({"flag": 1, **response}) for response in responses)
 
     broker.respond = respond
     first, second = _results(connect(names), _IN_QUEUE[0], _IN_QUEUE[1])
@@ -270,11 +281,11 @@ def test_a_stalled_broker_gets_one_probe_for_which_no_call_waits(connect, server
     a.respond = lambda *_: may_respond.wait(60) and STORED
     for _ in range(3):
         results = manager.publish_runs([on_a, [_event(_ON_B)]])
-        assert [type(one) for (one,) in results] == expected
+        assert [type(result) for (result,) in results] == expected
     may_respond.set()
 
     assert holds(lambda: not manager._producer._session.in_flight, _DEADLINE)
-    assert [one.get("batch") for one in a.requests] == [None, None]
+    assert [request.get("batch") for request in a.requests] == [None, None]
     assert list(map(type, manager.publish_runs([on_a])[0])) == [Receipt] * 2
 
 
@@ -322,7 +333,7 @@ def test_aggregates_keep_their_queues_when_a_broker_leaves_the_route(connect, se
     a = brokers.pop("a")
     _refresh(manager)
     assert _kinds(manager, *aggregates) == [PartitionUnavailableError] * 2 + [Receipt] * 2
-    assert [one["queueId"] for one in brokers["b"].requests] == ["0", "1"] * 2
+    assert [request["queueId"] for request in brokers["b"].requests] == ["0", "1"] * 2
 
     brokers["a"] = a
     _refresh(manager)
@@ -466,7 +477,7 @@ def test_name_resolution_that_hangs_does_not_hold_up_a_send(
 def test_requests_carry_the_namespace(connect, names, broker):
     connect(names, namespace="tenant").publish_stored(_event())
 
-    assert [(one["ns"], one["nsd"]) for one in (*names.requests, *broker.requests)] == [
+    assert [(request["ns"], request["nsd"]) for request in (*names.requests, *broker.requests)] == [
         ("tenant", "true")
     ] * 2
 
@@ -476,7 +487,9 @@ _ANY = _SCALARS | st.lists(_SCALARS, max_size=2) | st.dictionaries(st.text(max_s
 
 
 def _objects(**usual):
-    return st.fixed_dictionaries({key: st.one_of(one, one, _ANY) for key, one in usual.items()})
+    return st.fixed_dictionaries(
+        {key: st.one_of(strategy, strategy, _ANY) for key, strategy in usual.items()}
+    )
 
 
 _HEADERS = _objects(

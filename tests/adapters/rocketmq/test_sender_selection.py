@@ -81,4 +81,4 @@ def test_without_the_client_it_publishes_redrives_and_survives_a_fork(topic):
     assert "install the client" in native
     assert "no librocketmq at missing.so" in configured
     assert done.stderr.count("publishing with the built-in sender") == 1
-    assert len({one.properties["UNIQ_KEY"] for one in stored_messages(topic)}) == 41
+    assert len({message.properties["UNIQ_KEY"] for message in stored_messages(topic)}) == 41

@@ -69,7 +69,10 @@ def dead_letters(group, count):
     """Wait for a number of dead letters and return them by event id."""
 
     def read():
-        return {each.properties["ce_id"]: each for each in stored_messages(f"{group}-dead-letter")}
+        return {
+            message.properties["ce_id"]: message
+            for message in stored_messages(f"{group}-dead-letter")
+        }
 
     holds(lambda: len(read()) >= count, DEADLINE)
     return read()

@@ -97,7 +97,9 @@ class GatedProxy:
         return manager
 
     def messages(self, topic: str | None = None) -> Sequence[BrokerMessage]:
-        return [_as_any_client_reads_it(each) for each in stored_messages(topic or self.topic)]
+        return [
+            _as_any_client_reads_it(message) for message in stored_messages(topic or self.topic)
+        ]
 
     def dead_letters(self) -> Sequence[BrokerMessage]:
         return self.messages(f"{self.group}-dead-letter")

@@ -60,11 +60,11 @@ def test_a_dead_broker_affects_only_its_own_aggregates(tmp_path, caplog):
             for waiting, flowing in zip(itertools.cycle(to_a), to_b):
                 assert _fails_with(manager, waiting, "broker-a")
                 assert _confirms(manager, flowing)
-            assert holds(lambda: handled >= {each.message_id for each in to_b}, _DEADLINE)
+            assert holds(lambda: handled >= {message.message_id for message in to_b}, _DEADLINE)
             assert holds(lambda: "topic pinned from broker broker-a" in caplog.text, _DEADLINE)
         for topic, text in (("on-a", "TOPIC_NOT_FOUND"), ("uncached", "pinned to is down")):
             with an_event_manager(topic, **settings) as manager:
                 assert _fails_with(manager, to_a[0], text)
 
-    (warning,) = (each for each in caplog.messages if "spans several brokers" in each)
+    (warning,) = (message for message in caplog.messages if "spans several brokers" in message)
     assert warning.endswith("-m put -t pinned -v 'broker-a:4;broker-b:4'")

@@ -149,8 +149,8 @@ def test_invisible_time_is_renewed_while_a_handler_runs(
             3 * BRIEFLY_INVISIBLE.total_seconds(),
             lambda: running.calls.so_far() == leaving.calls.so_far() == [],
         )
-        for each in (running, leaving):
-            each.go_on.set()
+        for member in (running, leaving):
+            member.go_on.set()
         shutdown.join()
 
         assert totals(running.calls, 3) == [0, 1, 2]

@@ -51,7 +51,7 @@ def test_a_copy_goes_to_the_queue_of_its_aggregate_or_to_the_delay_topic(topic, 
 
     messages = stored_messages(topic)
     assert len(messages) == 8
-    assert len({(one.properties["ce_subject"], one.queue) for one in messages}) == 4
+    assert len({(message.properties["ce_subject"], message.queue) for message in messages}) == 4
     (delayed,) = stored_messages(f"{queue.group}-delay")
     assert delayed.properties["ce_subscriber"] == "later"
 

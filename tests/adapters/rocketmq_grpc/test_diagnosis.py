@@ -31,8 +31,8 @@ def test_missing_topics_and_wrong_types_are_found_through_the_proxy_alone(caplog
 
     findings = manager.diagnose([normal])
 
-    assert {(one.check, one.severity) for one in findings} == {("topics", "error")}
-    assert [one.fix.partition(" -t ")[2] for one in findings] == [
+    assert {(finding.check, finding.severity) for finding in findings} == {("topics", "error")}
+    assert [finding.fix.partition(" -t ")[2] for finding in findings] == [
         f"{normal} -r 3 -w 3 -a +message.type=FIFO",
         f"{group}-dead-letter -r 8 -w 8 -a +message.type=FIFO",
         f"{group}-delay -r 8 -w 8 -a +message.type=DELAY",
@@ -92,7 +92,7 @@ def test_lag_counts_the_unacknowledged_events(events, topic):
 
     with manager:
         assert holds(
-            lambda: [one.messages for one in observer.consumer_lag([topic])] == [2], _DEADLINE
+            lambda: [lag.messages for lag in observer.consumer_lag([topic])] == [2], _DEADLINE
         )
 
     assert an_event_manager(topic, **settings | {"name_server": None}).consumer_lag([topic]) == []

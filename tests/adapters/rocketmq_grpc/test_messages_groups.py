@@ -59,7 +59,7 @@ def test_long_ids_that_differ_have_groups_that_differ() -> None:
     # The same Java hash code: "Aa" and "BB" have one.
     ids += ["Aa" * 40, "BB" * 40, "AaBB" * 20]
 
-    assert len({message_group(each) for each in ids}) == len(ids)
+    assert len({message_group(aggregate_id) for aggregate_id in ids}) == len(ids)
 
 
 @pytest.mark.parametrize("aggregate_id", [" ", "   ", "\u3000"])

@@ -64,7 +64,7 @@ def test_receipt_has_the_message_id_and_offset() -> None:
 
     assert (first.queue_offset, second.queue_offset) == (0, 1)
     stored = stored_messages(topic)
-    assert [each.properties["UNIQ_KEY"] for each in stored] == [
+    assert [message.properties["UNIQ_KEY"] for message in stored] == [
         first.message_id,
         second.message_id,
     ]
@@ -80,7 +80,10 @@ def test_messages_are_sent_concurrently_with_a_result_each() -> None:
     kinds = [type(answer) for answer in answers]
     assert kinds.pop(7) is NoRouteError
     assert kinds == [SendReceipt] * 299
-    ids = {each.properties["UNIQ_KEY"]: each.properties["KEYS"] for each in stored_messages(topic)}
+    ids = {
+        message.properties["UNIQ_KEY"]: message.properties["KEYS"]
+        for message in stored_messages(topic)
+    }
     for message, answer in zip(messages, answers, strict=True):
         if isinstance(answer, SendReceipt):
             assert ids[answer.message_id] == message.key
@@ -268,7 +271,7 @@ def test_topic_created_later_is_discovered() -> None:
 
 
 def _count_of(topic: str, key: str) -> int:
-    return sum(each.properties["KEYS"] == key for each in stored_messages(topic))
+    return sum(message.properties["KEYS"] == key for message in stored_messages(topic))
 
 
 def _fails(producer: Producer, topic: str) -> None:

@@ -25,8 +25,13 @@ def test_created_topics_and_group_pass_the_diagnosis():
 
     results = manager.create_topics([topic], TopicOptions(queues=2))
 
-    assert [one.name for one in results] == [topic, f"{group}-dead-letter", f"{group}-delay", group]
-    assert {one.status for one in results} == {"created"}
+    assert [result.name for result in results] == [
+        topic,
+        f"{group}-dead-letter",
+        f"{group}-delay",
+        group,
+    ]
+    assert {result.status for result in results} == {"created"}
     assert holds(lambda: manager.diagnose([topic]) == [], dt.timedelta(seconds=60))
 
 

@@ -79,6 +79,6 @@ class Application:
 
     def open_orders(self, ids: Iterable[str]) -> None:
         """Store orders without any event."""
-        rows = [{"id": one, "version": 1, "steps": 0} for one in ids]
+        rows = [{"id": aggregate_id, "version": 1, "steps": 0} for aggregate_id in ids]
         with self.database.engine.begin() as connection:
             connection.execute(self.database.orders.insert(), rows)

@@ -62,7 +62,7 @@ def of_troubled_round(database: BenchDatabase) -> list[str]:
 def without_opening(statements: Iterable[str]) -> list[str]:
     """Leave out what opens a transaction: BEGIN on SQLite, and two statements on MariaDB."""
     opening = "BEGIN", "SET TRANSACTION", "START TRANSACTION"
-    return [one for one in statements if not one.startswith(opening)]
+    return [statement for statement in statements if not statement.startswith(opening)]
 
 
 def round_trips_of_clean_round(database: BenchDatabase) -> int:

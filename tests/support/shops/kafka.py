@@ -144,7 +144,11 @@ class Topics:
             found = reader.list_topics(topic, timeout=10).topics[topic]
             places = [TopicPartition(topic, number) for number in found.partitions]
             committed = reader.committed(places, timeout=10)
-            return {each.partition: each.offset for each in committed if each.offset >= 0}
+            return {
+                position.partition: position.offset
+                for position in committed
+                if position.offset >= 0
+            }
         finally:
             reader.close()
 

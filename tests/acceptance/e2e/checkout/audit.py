@@ -50,7 +50,9 @@ def audit(engines: Mapping[str, sa.Engine], plans: Mapping[str, Plan]) -> dict[s
             for order, at in connection.exec_driver_sql(_FIRED):
                 events[order]["timer fired"].append({"occurred_at": at.isoformat()})
     for order, plan in plans.items():
-        figures.update(judge(plan, events[order], tuple(one.get(order) for one in states)))
+        figures.update(
+            judge(plan, events[order], tuple(by_order.get(order) for by_order in states))
+        )
     return dict(figures)
 
 
@@ -58,7 +60,7 @@ def judge(plan: Plan, events: Events, states: tuple[object, ...]) -> dict[str, b
     """Return the figures that one order counts for."""
     endings = events["checkout.succeeded"] + events["checkout.failed"]
     closings = events["order.shipped"] + events["order.cancelled"]
-    timeouts = [one for one in events["checkout.failed"] if "overdue" in one["reason"]]
+    timeouts = [event for event in events["checkout.failed"] if "overdue" in event["reason"]]
     expected: tuple[object, ...]
     if plan.pays == "never":
         expected = "cancelled", "cancelled", None
@@ -74,8 +76,8 @@ def judge(plan: Plan, events: Events, states: tuple[object, ...]) -> dict[str, b
         "ended_twice": max(map(len, [endings, closings, *events.values()])) > 1,
         # The saga creates its request just before it schedules the timeout.
         "fired_early": any(
-            _time(one) - _time(events["checkout.payment-requested"][0]) < TIMEOUT
-            for one in timeouts + events["timer fired"]
+            _time(event) - _time(events["checkout.payment-requested"][0]) < TIMEOUT
+            for event in timeouts + events["timer fired"]
         ),
         "wrong_outcome": states != expected
         or refunds != ("refunded" in expected)

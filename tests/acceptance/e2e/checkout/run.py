@@ -152,7 +152,7 @@ def run_checkout(
             services[name] = Service(name, url, topic, folder, installation)
             stack.callback(services[name].close)
         plans = asyncio.run(_shop(services, orders, kill_rounds))
-        engines = {name: one.engine for name, one in services.items()}
+        engines = {name: service.engine for name, service in services.items()}
         deadline, last = time.monotonic() + _DEADLINE_SECONDS, None
         while time.monotonic() < deadline:  # after that, the figures say what is missing
             figures = audit(engines, plans)
@@ -160,7 +160,7 @@ def run_checkout(
                 break
             last = figures
             time.sleep(3)
-        return figures | {"kills": sum(one.kills for one in services.values())}
+        return figures | {"kills": sum(service.kills for service in services.values())}
 
 
 def broken_rules(figures: dict[str, int], orders: int = ORDERS) -> list[str]:
@@ -182,7 +182,8 @@ async def _shop(services: Mapping[str, Service], orders: int, kill_rounds: int) 
     numbers = iter(range(orders))
     # Kills come in rounds, because the broker keeps a killed consumer's queues locked for a minute.
     kill_at = {
-        int(orders * (one + random.uniform(0.3, 0.8)) / kill_rounds) for one in range(kill_rounds)
+        int(orders * (kill_round + random.uniform(0.3, 0.8)) / kill_rounds)
+        for kill_round in range(kill_rounds)
     }
 
     async def customer() -> None:
@@ -202,7 +203,9 @@ async def _shop(services: Mapping[str, Service], orders: int, kill_rounds: int) 
 
     async def watch_payments() -> None:
         with services["payments"].engine.connect() as connection:
-            while len(plans) < orders or not all(one.is_set() for one in is_requested.values()):
+            while len(plans) < orders or not all(
+                requested.is_set() for requested in is_requested.values()
+            ):
                 for order in connection.scalars(sa.text("SELECT id FROM shop_payment")):
                     is_requested[order].set()
                 connection.rollback()

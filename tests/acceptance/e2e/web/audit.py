@@ -92,8 +92,8 @@ def _deliveries(connection: sa.Connection, committed: set[str]) -> dict[str, int
         "applied_twice": len(rows) - len(applied),
         "applied_without_event": len(applied - committed),
         "out_of_order": sum(
-            one.aggregate == following.aggregate and one.version > following.version
-            for one, following in itertools.pairwise(rows)
+            row.aggregate == following.aggregate and row.version > following.version
+            for row, following in itertools.pairwise(rows)
         ),
     }
 

@@ -60,7 +60,7 @@ def _print_stored_events() -> None:
 
     def printing(self, events):
         names = store(self, events)
-        os.write(1, "".join(f"{STORED} {one.message.message_id}\n" for one in events).encode())
+        os.write(1, "".join(f"{STORED} {event.message.message_id}\n" for event in events).encode())
         return names
 
     Intake.store = printing  # type: ignore[method-assign]  # only in the server's processes

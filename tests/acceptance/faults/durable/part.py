@@ -81,7 +81,7 @@ def fault_cases(*, quick: bool) -> list[Case]:
                 ]
         else:
             chosen = list(itertools.product(DATABASES, STYLES, brokers))
-        cases += [Case(scenario, *one) for one in chosen]
+        cases += [Case(scenario, *combination) for combination in chosen]
     return cases
 
 
@@ -112,11 +112,11 @@ def run_in_processes(
     """Return the sums. The figures and logs of each run stay in a folder with its name."""
     for name in _DRIVERS:  # once, instead of in every forked process
         importlib.import_module(name)
-    for name in {one.broker for one in cases} - {LOCAL}:
+    for name in {case.broker for case in cases} - {LOCAL}:
         broker(name)
     waiting, children = list(cases), list[Child]()
     try:
-        while (running := sum(not one.has_ended() for one in children)) or waiting:
+        while (running := sum(not child.has_ended() for child in children)) or waiting:
             if waiting and running < concurrency:
                 own = folder / str(case := waiting.pop(0))
                 shutil.rmtree(own, ignore_errors=True)
@@ -137,7 +137,7 @@ def run_in_processes(
         figures = json.loads((folder / str(case) / "figures.json").read_text()) | {"runs": 1}
         totals = {name: count + figures[name] for name, count in totals.items()}
         broken = [f"{name} is {figures[name]}" for name in violations if figures[name]]
-        problems += [f"{case}: {one}" for one in (*broken, *figures["problems"])]
+        problems += [f"{case}: {problem}" for problem in (*broken, *figures["problems"])]
     return {**totals, "problems": problems}
 
 

@@ -86,12 +86,12 @@ class Run(Supervisor):
             absent: Subscribers that no process runs.
         """
         exempt = {
-            Call(name, one.order, step)
-            for one in (*self.dead_letters, *waiting)
-            for name in (one.subscriber, *_DOWNSTREAM.get(one.subscriber, ()))
-            for step in range(one.step, self._step + 1)
+            Call(name, call.order, step)
+            for call in (*self.dead_letters, *waiting)
+            for name in (call.subscriber, *_DOWNSTREAM.get(call.subscriber, ()))
+            for step in range(call.step, self._step + 1)
         }
-        due = {one for one in self._expected - exempt if one.subscriber not in absent}
+        due = {call for call in self._expected - exempt if call.subscriber not in absent}
         with contextlib.suppress(TimeoutError):
             self.wait(lambda: not self._missing(due - self._overdue), "the handlers")
         if missing := self._missing(due):
@@ -113,19 +113,19 @@ class Run(Supervisor):
         self.drain()
         self.wait(lambda: len(self.failed()) >= len(self.dead_letters), "the dead letters")
         failed = self.failed()
-        found = sorted((one.subscriber, int(one.aggregate_id)) for one in failed)
-        if found != sorted(one[:2] for one in self.dead_letters):
+        found = sorted((delivery.subscriber, int(delivery.aggregate_id)) for delivery in failed)
+        if found != sorted(call[:2] for call in self.dead_letters):
             self.problems.append(f"expected the dead letters {self.dead_letters}, got {found}")
         (self.folder / "repaired").touch()
-        for one in failed:
-            self.operations(one.subscriber).replay([one.message_id])
+        for delivery in failed:
+            self.operations(delivery.subscriber).replay([delivery.message_id])
         try:
             self.wait(self._is_complete, "all calls and empty queues")
         except TimeoutError as error:
             self.problems.append(str(error))
         self._check_journal_mode()
         journal = self._journal()
-        optional = {one._replace(subscriber="retired") for one in self._expected}
+        optional = {call._replace(subscriber="retired") for call in self._expected}
         counts = judge(journal, expected=self._expected, optional=optional, overdue=self._overdue)
         return {"calls": len(journal), **counts, "problems": self.problems}
 
@@ -144,8 +144,8 @@ class Run(Supervisor):
         return not self._missing(self._expected) and not self.deliveries(unfinished)
 
     def _missing(self, calls: set[Call]) -> set[Call]:
-        return calls - {one.call for one in self._journal()}
+        return calls - {entry.call for entry in self._journal()}
 
     def _journal(self) -> list[Entry]:
         rows = self.rows(sa.select(shop.JOURNAL).order_by(shop.JOURNAL.c.id))
-        return [Entry(Call(one.subscriber, one.order_id, one.step), one.age) for one in rows]
+        return [Entry(Call(row.subscriber, row.order_id, row.step), row.age) for row in rows]

@@ -44,7 +44,10 @@ def _poison(run: Run) -> None:
     def is_dead_lettered() -> bool:
         if workers[-1].has_ended():
             workers.append(run.start(has_poison=True))
-        return any((one.subscriber, int(one.aggregate_id)) == POISON[:2] for one in run.failed())
+        return any(
+            (delivery.subscriber, int(delivery.aggregate_id)) == POISON[:2]
+            for delivery in run.failed()
+        )
 
     run.wait(is_dead_lettered, "the poison event to be dead-lettered")
 
@@ -60,7 +63,7 @@ def _suspend(point: str, run: Run) -> None:
     else:
         run.start()
         run.write()
-        names = (one.name.split("-") for one in run.folder.glob("open-*"))
+        names = (path.name.split("-") for path in run.folder.glob("open-*"))
         run.drain(waiting=[Call(name, int(order), 1) for _, name, order in names])
         victim.send(signal.SIGCONT)
     run.write(1)
@@ -97,9 +100,11 @@ def _outage(run: Run) -> None:
                 run.wait((run.folder / "held-outage").exists, "the gate to shut")
         time.sleep(_OUTAGE_SECONDS)
     run.drain()
-    for one in run.deliveries(TABLES.deliveries.c.attempts > 0):
-        if (one.subscriber, int(one.aggregate_id)) != FAILING[:2]:
-            run.problems.append(f"the outage used an attempt of {one.subscriber}: {one.last_error}")
+    for delivery in run.deliveries(TABLES.deliveries.c.attempts > 0):
+        if (delivery.subscriber, int(delivery.aggregate_id)) != FAILING[:2]:
+            run.problems.append(
+                f"the outage used an attempt of {delivery.subscriber}: {delivery.last_error}"
+            )
 
 
 def _deploy(run: Run) -> None:

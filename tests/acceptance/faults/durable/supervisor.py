@@ -61,7 +61,7 @@ class Supervisor:
         deadline = time.monotonic() + self.patience
         while not condition():
             if (
-                any(one.has_ended() and one.status == 1 for one in self._children)
+                any(child.has_ended() and child.status == 1 for child in self._children)
                 and not condition()
             ):
                 raise RuntimeError(f"a worker has failed; see {self.folder}/workers.log")

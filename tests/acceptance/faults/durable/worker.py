@@ -190,7 +190,7 @@ class Worker:
         store, fire = SqlAlchemyDeliveryStore, self._fire
 
         def after_claim(claims, *_: object) -> None:
-            if any(one.queues for one in claims):
+            if any(claim.queues for claim in claims):
                 fire("after_claim")
 
         def after_store(stored, *_: object) -> None:
@@ -225,16 +225,18 @@ class Worker:
         files: dict[int, Path] = {}
 
         def start(subscriber, batch, *_) -> None:
-            for _, one in batch:
-                files[one.id] = self.folder / f"open-{subscriber.name}-{one.message.aggregate_id}"
+            for _, delivery in batch:
+                files[delivery.id] = (
+                    self.folder / f"open-{subscriber.name}-{delivery.message.aggregate_id}"
+                )
 
         def begin(_connection, deliveries) -> None:
-            for one in deliveries:
-                files[one.id].touch()
+            for delivery in deliveries:
+                files[delivery.id].touch()
 
         def end(_result, _subscriber, batch, *_) -> None:
-            for _, one in batch:
-                files[one.id].unlink(missing_ok=True)
+            for _, delivery in batch:
+                files[delivery.id].unlink(missing_ok=True)
 
         _wrap(DeliveryProcessor, "process", before=start, after=end)
         _wrap(SqlAlchemyDeliveryStore, "complete_in", before=begin)

@@ -43,7 +43,7 @@ def run_kills(*, quick: bool, folder: Path, broker_port: int) -> dict[str, dict[
     """
     runs = _run_all(kill, FAILPOINTS, 1 if quick else _KILLS, folder, broker_port)
     return {
-        database: _figures([one for one in runs if one.task.database == database])
+        database: _figures([run for run in runs if run.task.database == database])
         for database in DATABASES
     }
 
@@ -51,39 +51,40 @@ def run_kills(*, quick: bool, folder: Path, broker_port: int) -> dict[str, dict[
 def run_pauses(*, quick: bool, folder: Path, broker_port: int) -> dict[str, Any]:
     """Suspend a process past its lease, at every point where it owns rows, on every database."""
     points = [
-        one
-        for one in FAILPOINTS
-        if one.point in _PAUSE_POINTS and one.scenario not in (EAGER_CUT_SHORT, RELAY_CUT_SHORT)
+        failpoint
+        for failpoint in FAILPOINTS
+        if failpoint.point in _PAUSE_POINTS
+        and failpoint.scenario not in (EAGER_CUT_SHORT, RELAY_CUT_SHORT)
     ]
     runs = _run_all(pause, points, 1 if quick else _PAUSES, folder, broker_port)
-    verdicts = [one.verdict for one in runs if one.verdict]
+    verdicts = [run.verdict for run in runs if run.verdict]
     return {
-        "writes_accepted": sum(one.accepted for one in runs),
-        "writes_refused": sum(one.refused for one in runs),
+        "writes_accepted": sum(run.accepted for run in runs),
+        "writes_refused": sum(run.refused for run in runs),
         "failpoints": len(points),
         "runs": len(runs),
-        "lost": sum(one.lost for one in verdicts),
-        "phantoms": sum(one.phantoms for one in verdicts),
-        "overtaken": sum(one.overtaken for one in verdicts),
-        "duplicates_outside_window": sum(one.outside_window for one in verdicts),
-        "problems": sum(bool(one.problem) for one in runs),
+        "lost": sum(verdict.lost for verdict in verdicts),
+        "phantoms": sum(verdict.phantoms for verdict in verdicts),
+        "overtaken": sum(verdict.overtaken for verdict in verdicts),
+        "duplicates_outside_window": sum(verdict.outside_window for verdict in verdicts),
+        "problems": sum(bool(run.problem) for run in runs),
     }
 
 
 def _figures(runs: Sequence[KillRun]) -> dict[str, Any]:
-    verdicts = [one.verdict for one in runs if one.verdict]
+    verdicts = [run.verdict for run in runs if run.verdict]
     return {
-        "failpoints": len({one.task.failpoint for one in runs}),
+        "failpoints": len({run.task.failpoint for run in runs}),
         "runs": len(runs),
-        "lost": sum(one.lost for one in verdicts),
-        "phantoms": sum(one.phantoms for one in verdicts),
-        "overtaken": sum(one.overtaken for one in verdicts),
-        "duplicates": sum(one.duplicates for one in verdicts),
-        "duplicates_outside_window": sum(one.outside_window for one in verdicts),
-        "recovery_max_s": round(max(one.recovery_seconds for one in runs), 3),
+        "lost": sum(verdict.lost for verdict in verdicts),
+        "phantoms": sum(verdict.phantoms for verdict in verdicts),
+        "overtaken": sum(verdict.overtaken for verdict in verdicts),
+        "duplicates": sum(verdict.duplicates for verdict in verdicts),
+        "duplicates_outside_window": sum(verdict.outside_window for verdict in verdicts),
+        "recovery_max_s": round(max(run.recovery_seconds for run in runs), 3),
         "recovery_allowed_s": ALLOWED_SECONDS,
-        "late": sum(one.is_late for one in runs),
-        "problems": sum(bool(one.problem) for one in runs),
+        "late": sum(run.is_late for run in runs),
+        "problems": sum(bool(run.problem) for run in runs),
     }
 
 

@@ -191,8 +191,10 @@ class Play:
         for line in self._applied.read_text().splitlines():
             account, version, index = line.split()
             places[account].append((int(version), int(index)))
-        count = sum(len(one) for one in places.values())
-        return count == events and all(one == sorted(set(one)) for one in places.values())
+        count = sum(len(positions) for positions in places.values())
+        return count == events and all(
+            positions == sorted(set(positions)) for positions in places.values()
+        )
 
     @property
     def _applied(self) -> Path:

@@ -80,6 +80,6 @@ def _pause(task: Task, play: Play) -> StaleRun:
     return StaleRun(
         task=task,
         verdict=play.judge(victim),
-        accepted=sum(before[one] != after[one] for one in owned),
+        accepted=sum(before[row_id] != after[row_id] for row_id in owned),
         refused=sum(int(note.text) for note in lost),
     )

@@ -51,14 +51,14 @@ def run(*, quick: bool, folder: Path) -> dict[str, Any]:
     figures = {task.name: task.figures() for task in tasks}
     absences = [figures[task.name] for task in tasks if task.is_absence]
     return {
-        "rows": min(one.get("rows", 0) for one in absences),
-        "failed_by_outage": max(one.get("failed_by_outage", ROWS) for one in absences),
-        "sent_after": min(one.get("sent_after", 0) for one in absences),
+        "rows": min(absence.get("rows", 0) for absence in absences),
+        "failed_by_outage": max(absence.get("failed_by_outage", ROWS) for absence in absences),
+        "sent_after": min(absence.get("sent_after", 0) for absence in absences),
         **{
-            name: sum(one.get(name, 0) for one in figures.values())
+            name: sum(result.get(name, 0) for result in figures.values())
             for name in ("lost", "overtaken", "duplicates_outside_window")
         },
-        "problems": [problem for one in figures.values() for problem in one["problems"]],
+        "problems": [problem for result in figures.values() for problem in result["problems"]],
         "scenarios": figures,
     }
 

@@ -122,7 +122,9 @@ def _look_at(journey: Journey, figures: Figures, *, flapping: bool) -> None:
         if statuses != expected:
             figures.complain(f"the rows of {name} are {statuses}")
         dead = own[_POISON_PLACE]
-        tries = [one.error for one in journey.publisher.sends if one.message_id == dead.message_id]
+        tries = [
+            send.error for send in journey.publisher.sends if send.message_id == dead.message_id
+        ]
         figures[f"tries_of_{name}"] = len(tries)
         if dead.attempts != attempts[name]:
             figures.complain(f"{name} was FAILED after {dead.attempts} attempts")

@@ -137,7 +137,7 @@ class _Story:
             figures[name] = diary.counts(name)
         figures["errors_logged"] = sum(note.what == "error" for note in diary.read())
         figures["failed"] = self._count("FAILED")
-        figures["went_on_s"] = [round(one, 2) for one in self._went_on]
+        figures["went_on_s"] = [round(seconds, 2) for seconds in self._went_on]
         figures["recovery_s"] = self._recovery()
         figures["recovery_allowed_s"] = _ALLOWED_SECONDS
         figures.expect("acknowledged", figures["events"])

@@ -69,7 +69,8 @@ def run(*, quick: bool, folder: Path) -> dict[str, Any]:
                 channel.wait_for("all events", channel.is_all_consumed)
     results = {channel.name: channel.finish() for channel in channels}
     totals = {
-        name: sum(each[name] for each in results.values()) for name in ("events", *_MUST_BE_ZERO)
+        name: sum(result[name] for result in results.values())
+        for name in ("events", *_MUST_BE_ZERO)
     }
     return totals | results
 
@@ -84,14 +85,15 @@ def _set_up(cluster, folder):
     cluster.create_group("grpc")
     proxy = cluster.add_proxy()
     hashed_to_b = {
-        each
-        for each in map(str, _IDS)
-        if jump_consistent_hash(java_hash_code(each), 2 * QUEUES_PER_BROKER) >= QUEUES_PER_BROKER
+        aggregate_id
+        for aggregate_id in map(str, _IDS)
+        if jump_consistent_hash(java_hash_code(aggregate_id), 2 * QUEUES_PER_BROKER)
+        >= QUEUES_PER_BROKER
     }
     return [
         _Channel("remoting", cluster.name_server.address, folder, hashed_to_b),
         _Channel("grpc_pinned", proxy, folder, hashed_to_b),
-        _Channel("grpc", proxy, folder, {str(each) for each in _IDS if each % 2}),
+        _Channel("grpc", proxy, folder, {str(counter_id) for counter_id in _IDS if counter_id % 2}),
     ]
 
 
@@ -143,7 +145,7 @@ class _Channel:
         encoding = EventEncoding(serializer=SERIALIZER)
         SqlAlchemyOutbox(store=store, encoding=encoding).attach(self._sessions)
         with self._sessions.begin() as session:
-            session.add_all(Counter(id=each) for each in _IDS)
+            session.add_all(Counter(id=counter_id) for counter_id in _IDS)
 
     def increment_all(self):
         with self._sessions.begin() as session:
@@ -162,7 +164,7 @@ class _Channel:
         return self._live.isdisjoint(row.aggregate_id for row in self._unsent())
 
     def is_live_part_consumed(self):
-        live = (each for each in self._arrivals() if each.aggregate_id in self._live)
+        live = (arrival for arrival in self._arrivals() if arrival.aggregate_id in self._live)
         return tally(live).received == self._rounds * len(self._live)
 
     def is_all_consumed(self):

@@ -37,8 +37,8 @@ def export(cli, monkeypatch):
 
 def routes(document):
     return sorted(
-        (one["channel"]["$ref"].removeprefix("#/channels/"), one["summary"])
-        for one in document["operations"].values()
+        (operation["channel"]["$ref"].removeprefix("#/channels/"), operation["summary"])
+        for operation in document["operations"].values()
     )
 
 
@@ -60,7 +60,7 @@ def test_descriptions_are_the_users_docstrings_and_declarations(export):
     document = export(shop()).json
     parts = [*document["operations"].values(), *document["components"]["messages"].values()]
 
-    assert {one["description"] for one in parts if "description" in one} == {
+    assert {part["description"] for part in parts if "description" in part} == {
         "An order was <i>placed</i>.",
         "Books the payment.",
         "Broadcast by subscriber `announce`.",
@@ -102,7 +102,7 @@ def test_without_a_broker_events_have_no_server_and_no_address(export):
     document = export(shop(None)).json
 
     assert "servers" not in document
-    addresses = {key: one["address"] for key, one in document["channels"].items()}
+    addresses = {key: channel["address"] for key, channel in document["channels"].items()}
     assert addresses == {"local": None, "timeouts": None, "public": "public"}
 
 
@@ -213,7 +213,7 @@ def test_the_official_parser_accepts_the_asyncapi_documents(export):
         shop(None),
         shop(serializer=OpaqueSerializer()),
     ]
-    documents = [export(one).json for one in apps]
+    documents = [export(app).json for app in apps]
     broken = documents[0] | {"channels": {}}
 
     command = ["node", shutil.copy(Path(__file__).with_name("validate.cjs"), folder)]

@@ -33,7 +33,7 @@ def run(app, cron, *times, **options):
             app._subscriptions.durable.register_recurring(connection)
             while fire(app, connection, TimerKind.RECURRING):
                 pass
-    return [one.label for one in outbox_events(app)]
+    return [event.label for event in outbox_events(app)]
 
 
 @on_every_database
@@ -43,7 +43,7 @@ def test_two_processes_publish_one_event_for_each_tick(new_engine):
         app.recurring("report", "* * * * * *", event=step, missed="all")
     with first, second:
         eventually(lambda: len(outbox_events(first)) > 1)
-    times = [one.occurred_at for one in outbox_events(first)]
+    times = [event.occurred_at for event in outbox_events(first)]
     assert {b - a for a, b in itertools.pairwise(times)} == {dt.timedelta(seconds=1)}
 
 
@@ -90,7 +90,7 @@ def test_an_event_that_is_renamed_with_an_alias_keeps_its_timer(app, database):
     assert not run(app, "0 3 * * *", "01-01 00:00")
     checked, newer = (an_app(app.engine, events=[Renamed]) for _ in range(2))
     checked.recurring("report", "0 3 * * *", event=Renamed)
-    assert [one for one in checked.diagnose() if one.check == "decoding"] == []
+    assert [finding for finding in checked.diagnose() if finding.check == "decoding"] == []
     assert run(newer, "0 3 * * *", "01-01 02:00", event=Renamed) == ["renamed"]
     assert timer_rows(database, "event_type") == [("durable.renamed",)]
 

@@ -119,7 +119,7 @@ def store(app, *names, **fields):
     """Store messages whose names start with their aggregate's id, as in ``a-1``."""
     event = {"event_type": Paid.event_type, "payload": payload_of(app)}
     messages = [a_message(name, of=name.partition("-")[0]) for name in names]
-    return app.store.store([attrs.evolve(one, **event | fields) for one in messages])
+    return app.store.store([attrs.evolve(message, **event | fields) for message in messages])
 
 
 def payload_of(app):
@@ -127,7 +127,7 @@ def payload_of(app):
 
 
 def claim(app, stored):
-    return app.store.claim([one.id for one in stored], lease=A_MINUTE)
+    return app.store.claim([row.id for row in stored], lease=A_MINUTE)
 
 
 def age(app):
@@ -164,7 +164,7 @@ def test_nothing_is_changed_and_no_id_is_used(app):
 
     skipped = {"broker", "topics", "cdc", "consumer-lag"}
     skipped |= {"long-transactions"} if app.engine.name == "sqlite" else set()
-    assert {one.check for one in results if one.status != "ok"} == skipped
+    assert {result.check for result in results if result.status != "ok"} == skipped
     assert app.operations.search() == before
     assert store(app, "a-2")[0].id == first.id + 1
 
@@ -174,8 +174,8 @@ def test_nothing_is_changed_and_no_id_is_used(app):
     [
         *ASYNC_DRIVERS[:2],
         *(
-            pytest.param(*one.values, marks=[*one.marks, pytest.mark.slow])
-            for one in ASYNC_DRIVERS[2:]
+            pytest.param(*driver.values, marks=[*driver.marks, pytest.mark.slow])
+            for driver in ASYNC_DRIVERS[2:]
         ),
     ],
 )
@@ -188,17 +188,17 @@ def test_an_async_engine_is_checked(driver, tmp_path):
 
         findings = asyncio.run(asyncio.to_thread(app.diagnose))
 
-    assert [one.check for one in findings] == ["decoding"]
+    assert [finding.check for finding in findings] == ["decoding"]
 
 
 def test_a_missing_outbox_skips_the_checks_that_read_it(new_app, shared):
     missing = outbox_table(sa.MetaData(), "missing")
     app = new_app(store=SqlAlchemyOutboxStore(new_app().engine, missing))
 
-    results = {one.check: one for one in app.run_checks()}
+    results = {result.check: result for result in app.run_checks()}
 
     assert "missing does not exist; run your migrations" in only(results["schema"], "error")
-    assert sum(len(one.findings) for one in results.values()) == 1
+    assert sum(len(result.findings) for result in results.values()) == 1
     for check in ("relay", "retries", "dead-letters", "decoding"):
         assert results[check].status == "skipped"
 
@@ -287,7 +287,7 @@ def test_a_consumer_needs_no_privilege_on_the_outbox(shared, new_app):
     with role(shared, {Base.metadata.tables["inbox_message"]: "ALL"}) as limited:
         results = with_inbox(new_app(limited.url, factory=plain_app)).run_checks(roles="consume")
 
-    assert [one.findings for one in results if one.findings] == []
+    assert [result.findings for result in results if result.findings] == []
     assert "may not read the outbox" in results[CHECKS.index("decoding")].skip_reason
 
 
@@ -454,7 +454,7 @@ def test_a_broker_outage_is_not_blamed_on_the_relay(new_app):
         age(app)  # before the start, or the relay's first attempt could be aged too
         with gate.shut(), app:
             eventually(lambda: app.operations.status().blocked)
-            results = {one.check: one for one in app.run_checks()}
+            results = {result.check: result for result in app.run_checks()}
 
     assert results["relay"].status == "ok"
     assert "overdue event" in only(results["retries"], "warning")
@@ -549,7 +549,7 @@ def test_dead_letters_that_the_user_may_not_read_are_skipped(new_app):
             client.delete(f"{name}-dead-letter")
 
     assert "cannot read the dead letters" in results[CHECKS.index("dead-letters")].skip_reason
-    assert [one.findings for one in results if one.findings] == []
+    assert [result.findings for result in results if result.findings] == []
 
 
 @on_sqlite
@@ -561,7 +561,9 @@ def test_only_a_consumer_needs_the_topics_of_its_group(new_app):
     )
 
     def missing(**options):
-        return [one.problem.split()[1] for r in app.run_checks(**options) for one in r.findings]
+        return [
+            finding.problem.split()[1] for r in app.run_checks(**options) for finding in r.findings
+        ]
 
     assert missing() == [name]
     with_inbox(app)
@@ -598,7 +600,7 @@ def test_undecodable_rows_are_grouped(app):
 
     result = run(app, "decoding", on_progress=lambda *pair: progress.append(pair))
 
-    assert [one.problem.partition(":")[0] for one in result.findings] == [
+    assert [finding.problem.partition(":")[0] for finding in result.findings] == [
         "cannot decode 3 unsent events of gone version 1, such as a-1",
         "cannot decode 2 unsent events of app.order.paid version 1, such as b-1",
         "cannot decode 1 unsent event of app.order.paid version 2, such as c-1",

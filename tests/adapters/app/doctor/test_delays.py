@@ -33,7 +33,7 @@ def findings(app, **options):
 
 
 def warnings(caplog):
-    return [one for one in caplog.messages if "cancel-unpaid" in one]
+    return [message for message in caplog.messages if "cancel-unpaid" in message]
 
 
 @pytest.mark.parametrize(
@@ -67,10 +67,10 @@ def test_a_broker_without_a_delay_warns_once_at_the_start(engine, key, expected,
     with delayed_app(engine, broker=url, topic=name, group=name, settings={key: "30min"}):
         logged = warnings(caplog)
     with redis.Redis.from_url(url) as client:
-        for one in client.keys(f"*{name}*"):
-            client.delete(one)
+        for redis_key in client.keys(f"*{name}*"):
+            client.delete(redis_key)
 
-    assert ["set redis.delay" in one for one in logged] == [True] * expected
+    assert ["set redis.delay" in message for message in logged] == [True] * expected
 
 
 @pytest.mark.parametrize(

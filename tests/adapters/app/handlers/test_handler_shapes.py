@@ -55,7 +55,9 @@ def test_any_callable_gets_the_event_and_only_the_inbox_session(
 
     outbox_tester(app).deliver(PAID)
 
-    assert [(event, isinstance(it, orm.Session)) for event, it in seen] == [(PAID, inbox)]
+    assert [(event, isinstance(argument, orm.Session)) for event, argument in seen] == [
+        (PAID, inbox)
+    ]
 
 
 @pytest.mark.parametrize(

@@ -167,7 +167,7 @@ def test_a_small_pool_gets_a_warning_and_causes_no_timeout(database, new_engine,
 def test_an_inbox_deduplicates_across_the_switch_over_and_back(database, new_engine, batch_size):
     def ship(events, session):
         session.add_all(
-            Note(label=one.label) for one in (events if isinstance(events, list) else [events])
+            Note(label=event.label) for event in (events if isinstance(events, list) else [events])
         )
 
     for label, durable in [("a1", False), ("a2", True), ("a3", False)]:
@@ -204,7 +204,7 @@ def test_a_batch_never_mixes_tenants(new_engine):
 
     @app.subscriber("index", batch_size=10)
     def index(events: list[Step]):
-        batches.append((tenant.get(), [one.label for one in events]))
+        batches.append((tenant.get(), [event.label for event in events]))
 
     for name, labels in [("x", "a1"), ("y", "b1 b2"), ("x", "c1")]:
         tenant.set(name)

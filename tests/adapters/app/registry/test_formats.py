@@ -141,7 +141,7 @@ def test_java_spellings_are_read(members, field, expected):
 def test_each_copy_has_java_spellings_and_reads_back():
     event = Paid(aggregate_id="a", aggregate_version=3, operation_code="PAY", **VALUES)
     bodies = JAVA.encode(direct_message(event, SERIALIZER), EVERYBODY, SERIALIZER)
-    assert [attrs.asdict(read(JAVA, one)) for one in bodies] == [attrs.asdict(event)] * 2
+    assert [attrs.asdict(read(JAVA, body)) for body in bodies] == [attrs.asdict(event)] * 2
     data = orjson.loads(bodies[0])["eventData"]
     for text in (
         '"raw":[0,127,-128,-1]',
@@ -334,7 +334,7 @@ def test_the_tester_decodes_like_a_consumer(application, outbox_tester):
     app.subscriber("s", event_type=StockChanged)(seen.append)
     outbox = outbox_tester(app)
     outbox.deliver(*[outbox.decode(ForeignMessage(topic="t", body=b"7")) for _ in range(2)])
-    assert [one.on_hand for one in seen] == [7]
+    assert [event.on_hand for event in seen] == [7]
     with pytest.raises(EventDeserializationError, match="expected int"):
         outbox.decode(ForeignMessage(topic="t", body=b"7.5"))
 

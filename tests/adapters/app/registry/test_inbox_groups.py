@@ -125,16 +125,18 @@ def services(shared):
 
 def findings(app):
     results = app.run_checks(skip=set(CHECKS) - {"subscribers"})
-    return [f"{one.problem}: {one.fix}" for result in results for one in result.findings]
+    return [
+        f"{finding.problem}: {finding.fix}" for result in results for finding in result.findings
+    ]
 
 
 def warnings(caplog):
-    return [one for one in caplog.messages if "inbox" in one]
+    return [message for message in caplog.messages if "inbox" in message]
 
 
 @every_kind
 def test_a_shared_name_is_reported_in_the_log_and_by_doctor(services, kind, caplog):
-    billing, shipping = (services.create(one, kind=kind) for one in ("billing", "shipping"))
+    billing, shipping = (services.create(group, kind=kind) for group in ("billing", "shipping"))
 
     with billing:
         assert findings(billing) == []
@@ -200,7 +202,7 @@ def test_a_renamed_group_keeps_its_history_and_the_report_ends(services, namespa
 @every_database
 @pytest.mark.parametrize("kind", [pytest.param(True, marks=pytest.mark.slow), "watermark"], ids=str)
 def test_a_new_namespace_keeps_the_rows_up_to_the_stop_of_its_group(services, kind):
-    billing, shipping = (services.create(one, kind=kind) for one in ("billing", "shipping"))
+    billing, shipping = (services.create(group, kind=kind) for group in ("billing", "shipping"))
     with billing:
         services.pay(billing, 1)
         services.wait_for(billing=1)
@@ -290,7 +292,7 @@ def test_processes_that_start_concurrently_copy_the_rows_once(services):
     for app in apps:
         app.shutdown()
 
-    assert [one.exception() for one in starts] == [None] * 3
+    assert [start.exception() for start in starts] == [None] * 3
     query = "SELECT count(*) FROM inbox_message WHERE subscriber = 'namespace:billing:on-paid'"
     assert column(services.engine, query) == [len(rows)]
 
@@ -330,7 +332,7 @@ def test_a_group_that_runs_with_and_without_its_namespace_is_reported(services, 
 def test_a_purge_deletes_only_the_events_of_its_namespace(services):
     names = ["plain", "namespace:a_b:x", "namespace:a-b:x", "namespace:A_B:x", "namespace:a_bc:x"]
     long_ago = dt.datetime.now(dt.UTC) - dt.timedelta(days=2)
-    rows = [{"subscriber": one, "message_id": "1", "handled_at": long_ago} for one in names]
+    rows = [{"subscriber": name, "message_id": "1", "handled_at": long_ago} for name in names]
     with services.engine.begin() as connection:
         connection.execute(sa.insert(INBOX), rows)
 

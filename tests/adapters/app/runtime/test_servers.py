@@ -58,7 +58,9 @@ class Server:
         self.wait_for("delivered", len(_ORDERS) * _INSTALMENTS)
         assert {line.split()[1] for line in self.lines("committed")} == set(self.lines("ready"))
         by_order = sorted(self.lines("delivered"), key=lambda line: line.split()[0])
-        assert by_order == [f"{one} {n}" for one in sorted(_ORDERS) for n in range(_INSTALMENTS)]
+        assert by_order == [
+            f"{order} {n}" for order in sorted(_ORDERS) for n in range(_INSTALMENTS)
+        ]
 
     def stop_during_delivery(self) -> None:
         self.wait_for("in-flight", 1)
@@ -72,10 +74,12 @@ class Server:
         for worker in self.lines("ready"):
             with pytest.raises(ProcessLookupError):
                 os.kill(int(worker), 0)
-        problems = [one for one in self.lines("log") if re.search("WARNING|ERROR|Traceback", one)]
+        problems = [
+            line for line in self.lines("log") if re.search("WARNING|ERROR|Traceback", line)
+        ]
         if expected_warning is not None:
-            assert sum(expected_warning in one for one in problems) == 2  # once per worker
-            problems = [one for one in problems if expected_warning not in one]
+            assert sum(expected_warning in problem for problem in problems) == 2  # once per worker
+            problems = [problem for problem in problems if expected_warning not in problem]
         assert problems == [], self.log
         engine = sa.create_engine(self.database_url, poolclass=sa.NullPool)
         with engine.connect() as connection:

@@ -80,8 +80,8 @@ def test_a_missing_client_names_the_install_command(engine):
         an_app(engine, broker="rocketmq+grpc://127.0.0.1:8081", topic="shop")
 
 
-def one(event: Paid): ...
-def two(event: Paid, session): ...
+def event_only(event: Paid): ...
+def with_session(event: Paid, session): ...
 def unannotated(event): ...
 def unlisted(event: Shipped): ...
 def not_an_event(event: Order): ...
@@ -96,18 +96,18 @@ def generator(event: Paid):
         (unannotated, {}, "annotate .* or pass event_type=; got no annotation$"),
         (not_an_event, {}, "annotate .*Order"),
         (unlisted, {}, r"add Shipped to Application\(events="),
-        (two, {}, "pass inbox=True"),
-        (one, {"inbox": True}, "must take two arguments"),
-        (two, {"inbox": "yes"}, "inbox must be"),
+        (with_session, {}, "pass inbox=True"),
+        (event_only, {"inbox": True}, "must take two arguments"),
+        (with_session, {"inbox": "yes"}, "inbox must be"),
         (awaited, {"inbox": True}, "needs an AsyncEngine"),
         (functools.wraps(awaited)(lambda *_: None), {"inbox": True}, "AsyncEngine"),
         (generator, {}, "must not be a generator"),
-        (two, {"inbox": "watermark", "condition": bool}, "every event in order"),
-        (two, {"inbox": True, "on_gap": object()}, "on_gap needs"),
-        (one, {"delivery": "delayed"}, "delivery must be"),
-        (one, {"condition": True}, "condition must be a function"),
-        (one, {"condition": lambda: True}, "condition must be a function"),
-        (one, {"depends_on": "mail"}, "depends_on must be a sequence"),
+        (with_session, {"inbox": "watermark", "condition": bool}, "every event in order"),
+        (with_session, {"inbox": True, "on_gap": object()}, "on_gap needs"),
+        (event_only, {"delivery": "delayed"}, "delivery must be"),
+        (event_only, {"condition": True}, "condition must be a function"),
+        (event_only, {"condition": lambda: True}, "condition must be a function"),
+        (event_only, {"depends_on": "mail"}, "depends_on must be a sequence"),
     ],
 )
 def test_an_invalid_subscriber_is_rejected_where_it_is_declared(engine, handler, options, message):
@@ -116,24 +116,24 @@ def test_an_invalid_subscriber_is_rejected_where_it_is_declared(engine, handler,
     with pytest.raises(SubscriptionError, match=f"subscriber 'packing': .*{message}"):
         app.subscriber("packing", **options)(handler)
 
-    app.subscriber("packing")(one)  # nothing was registered
+    app.subscriber("packing")(event_only)  # nothing was registered
 
 
 def test_a_subscriber_needs_a_unique_name_and_must_precede_the_start(engine):
     app = an_app(engine)
-    app.subscriber("packing")(one)
+    app.subscriber("packing")(event_only)
 
     with pytest.raises(SubscriptionError, match="expected a name"):
-        app.subscriber(one)
+        app.subscriber(event_only)
     with pytest.raises(SubscriptionError, match="already has a subscriber 'packing'"):
-        app.subscriber("packing")(one)
+        app.subscriber("packing")(event_only)
     with app, pytest.raises(SubscriptionError, match="before the application starts"):
-        app.subscriber("late")(one)
+        app.subscriber("late")(event_only)
 
 
 def test_subscribers_without_a_group_stop_the_start(engine):
     app = plain_app(engine, broker=_KAFKA, topic="shop")
-    app.subscriber("packing")(one)
+    app.subscriber("packing")(event_only)
 
     with pytest.raises(ConfigurationError, match='group="warehouse"'):
         app.start()
@@ -152,7 +152,7 @@ def test_an_async_engine_rejects_the_sync_forms(tmp_path):
     with pytest.raises(TypeError, match=r"async with app\.unit_of_work"), app.unit_of_work():
         pass
     with pytest.raises(SubscriptionError, match="must be an async def"):
-        app.subscriber("packing", inbox=True)(two)
+        app.subscriber("packing", inbox=True)(with_session)
 
 
 def test_an_async_inbox_handler_must_not_declare_a_sync_session(tmp_path):

@@ -72,7 +72,9 @@ def test_the_relay_and_its_listener_connect_through_the_applications_loop(url, k
     asyncio.run(main())
 
     assert handled == [5]
-    assert [one.message for one in caplog.records if one.levelname in ("WARNING", "ERROR")] == []
+    assert [
+        record.message for record in caplog.records if record.levelname in ("WARNING", "ERROR")
+    ] == []
 
 
 @pytest.mark.parametrize("kind", ["plain", "password"])

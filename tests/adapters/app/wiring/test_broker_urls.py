@@ -37,7 +37,7 @@ def config_of(url, settings=None):
     ],
 )
 def test_rabbitmq_urls(url, nodes):
-    assert [str(one) for one in config_of(url).addresses] == nodes
+    assert [str(address) for address in config_of(url).addresses] == nodes
 
 
 def test_a_virtual_host_may_contain_an_at_sign():

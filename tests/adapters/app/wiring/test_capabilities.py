@@ -54,14 +54,15 @@ def with_lag(engine, counts, oldest_seconds=None):
     def consumer_lag(topics):
         count = next(counts)
         return [
-            ConsumerLag(topic=it, messages=count, oldest_seconds=oldest_seconds) for it in topics
+            ConsumerLag(topic=topic, messages=count, oldest_seconds=oldest_seconds)
+            for topic in topics
         ]
 
     return app_with(engine, consumer_lag=consumer_lag)
 
 
 def lag_result(app, **options):
-    return next(one for one in app.run_checks(**options) if one.check == "consumer-lag")
+    return next(result for result in app.run_checks(**options) if result.check == "consumer-lag")
 
 
 def test_members_are_found_through_a_proxy(engine):
@@ -77,7 +78,9 @@ def test_members_are_found_through_a_proxy(engine):
 
     assert app.create_topics() == ["parcels", "payments"]
     assert app.dead_letters.queue == "queue"
-    assert finding in [one for it in app.run_checks(skip=["dead-letters"]) for one in it.findings]
+    assert finding in [
+        reported for result in app.run_checks(skip=["dead-letters"]) for reported in result.findings
+    ]
     with app:
         assert app.health().components["consumers"].detail == "rebalancing"
         assert not app.wait_until_idle()
@@ -121,7 +124,7 @@ def test_a_busy_or_idle_group_is_reported_without_a_warning(
     result = lag_result(with_lag(engine, counts, oldest_seconds))
 
     assert result.status == "ok"
-    assert [(one.topic, one.messages) for one in result.topics] == [("payments", counts[-1])]
+    assert [(lag.topic, lag.messages) for lag in result.topics] == [("payments", counts[-1])]
 
 
 @pytest.mark.parametrize("step", [0, 1])

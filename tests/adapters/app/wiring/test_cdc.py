@@ -142,7 +142,7 @@ def test_without_connect_the_process_is_live_and_reports_the_lag(engine, closed_
     assert (gauge("unconfirmed"), gauge("oldest_unsent_age_seconds")) == (1, 0)
     assert "cannot confirm" in caplog.text
     lifecycles = app.relay_application().lifecycles
-    assert any(isinstance(one, ConfirmationLoop) for one in lifecycles)
+    assert any(isinstance(lifecycle, ConfirmationLoop) for lifecycle in lifecycles)
 
 
 @needs_postgresql
@@ -171,7 +171,9 @@ def test_doctor_knows_the_cdc_settings(engine, closed_port, monkeypatch):
     monkeypatch.setenv("CDC_CONNECT_URI", f"http://{closed_port}")
     app = on_kafka(engine, closed_port, settings={"cdc.name": "shop"})
 
-    results = {one.check: one for one in app.run_checks(skip=["broker", "schema", "grants"])}
+    results = {
+        result.check: result for result in app.run_checks(skip=["broker", "schema", "grants"])
+    }
 
     app.store.close()
     (finding,) = results["settings"].findings
@@ -199,7 +201,7 @@ def test_a_service_in_cdc_mode_is_tested_without_a_connector(driver, request, cl
     outbox.close()
     app.store.close()
 
-    assert [one.aggregate_id for one in seen] == ["1"]
+    assert [event.aggregate_id for event in seen] == ["1"]
     assert app.store.mode is mode
     if driver == "sqlite":
         with pytest.raises(ConfigurationError, match=r"got SQLite.*outbox_tester"):
@@ -213,7 +215,9 @@ def test_the_cdc_variables_of_other_software_are_not_an_error(engine, closed_por
 
     def findings(**arguments):
         results = on_kafka(engine, closed_port, **arguments).run_checks(skip=["broker"])
-        return [one for result in results for one in result.findings if one.check == "cdc"]
+        return [
+            finding for result in results for finding in result.findings if finding.check == "cdc"
+        ]
 
     assert not findings()
     (finding,) = findings(mode="cdc")

@@ -58,7 +58,7 @@ def send_long_ago(outbox, messages):
 
 
 def rows(store, table):
-    query = sa.select(*(table.c[one.name] for one in store.archive.c)).order_by(table.c.id)
+    query = sa.select(*(table.c[column.name] for column in store.archive.c)).order_by(table.c.id)
     with store.engine.connect() as connection:
         return connection.execute(query).all()
 

@@ -16,7 +16,7 @@ def remove_a_subscriber():
     for failed, names in [(9, ["kept", "removed"]), (5, ["kept"])]:
         if os.fork() == 0:
             state.update(failed=failed, paused=True)
-            backlogs = [SubscriberBacklog(name=one, **state) for one in names]
+            backlogs = [SubscriberBacklog(name=name, **state) for name in names]
             metrics.subscriber_backlogs("shop", backlogs)
             os._exit(0)
         os.wait()
@@ -28,8 +28,8 @@ def count_in_three_processes():
     metrics.published("paid", PublishPath.EAGER)
     for pending in (9, 5):
         if os.fork() == 0:
-            for one in (metrics, PrometheusMetrics(CollectorRegistry()), metrics):
-                one.published("paid", PublishPath.EAGER)
+            for recorder in (metrics, PrometheusMetrics(CollectorRegistry()), metrics):
+                recorder.published("paid", PublishPath.EAGER)
             age = dt.timedelta()
             backlog = Backlog(pending=pending, processing=0, failed=0, oldest_unsent_age=age)
             metrics.backlog(backlog)

@@ -66,7 +66,9 @@ def test_a_created_topic_accepts_events_after_a_failover(tmp_path, version):
         assert "allAckInSyncStateSet=true" in unconfirmed.fix
         if version == _FAULTY_RELEASE:
             assert "no type, because a replica of RocketMQ 5.3.3" in result.detail
-            assert [f"{replica.url} runs RocketMQ 5.3.3" in one.problem for one in others] == [True]
+            assert [
+                f"{replica.url} runs RocketMQ 5.3.3" in finding.problem for finding in others
+            ] == [True]
         else:
             assert (result.detail, others) == ("queues: 8 on broker-a", [])
         for broker in cluster.brokers:
@@ -82,7 +84,10 @@ def test_a_created_topic_accepts_events_after_a_failover(tmp_path, version):
             return errors[-1] is None
 
         wait_for(is_confirmed, "the failover", 120)
-        assert {type(one) for one in errors[:-1]} <= {BrokerUnavailableError, EventUnconfirmedError}
+        assert {type(error) for error in errors[:-1]} <= {
+            BrokerUnavailableError,
+            EventUnconfirmedError,
+        }
 
 
 def test_a_faulty_release_gets_only_the_types_that_grpc_needs(tmp_path):

@@ -90,7 +90,7 @@ def retry_start():
 
 def block_in_a_handler():
     group, may_return = unique("group"), threading.Event()
-    a_consumer(lambda one: (handled.append(one), may_return.wait()), group=group).start()
+    a_consumer(lambda message: (handled.append(message), may_return.wait()), group=group).start()
     a_producer().send(a_message(topic=TOPIC))
     wait_for(lambda: handled)
     manager, deadline = an_event_manager(TOPIC, consumer_group=group), time.monotonic() + 45

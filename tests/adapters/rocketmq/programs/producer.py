@@ -46,9 +46,9 @@ def count_threads():
     for _ in range(20):
         a_running_producer().close(within=timedelta(seconds=5))
     print(threads() - before <= 1)  # a helper's own ends a little later
-    one, other = a_running_producer(), a_running_producer()
-    print(one._started is other._started, threads() - before > 5)
-    one.close(within=timedelta(seconds=5))
+    first, second = a_running_producer(), a_running_producer()
+    print(first._started is second._started, threads() - before > 5)
+    first.close(within=timedelta(seconds=5))
     print(a_running_producer("another")._started.settings.group)
 
 

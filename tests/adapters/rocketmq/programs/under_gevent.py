@@ -26,7 +26,7 @@ def publish_and_consume(topic, client):
     with events:
         warm_up(events)
         paid = [OrderPaid(aggregate_id=str(number)) for number in range(50)]
-        gevent.joinall([gevent.spawn(events.publish, each) for each in paid], raise_error=True)
+        gevent.joinall([gevent.spawn(events.publish, event) for event in paid], raise_error=True)
         while len(seen) < 50:
             time.sleep(0.05)
     print(len(seen))

@@ -46,7 +46,7 @@ def publish_and_redrive(group, topic):
         assert os.waitpid(pid, 0)[1] == 0
         publish(events, "after")
     letters = manager().dead_letter_queue()
-    assert letters.redrive([one.id for one in letters.read()], lambda _: None) == 1
+    assert letters.redrive([letter.id for letter in letters.read()], lambda _: None) == 1
     consumer = manager(consumer="native")
     consumer.register_subscriber("show", OrderPaid, print)
     failing = [consumer, manager(sender="native"), manager(library="missing.so")]
