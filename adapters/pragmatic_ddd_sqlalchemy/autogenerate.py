@@ -90,9 +90,9 @@ def _render(context: AutogenContext, operation: _IndexOutbox) -> list[str]:
     prefix = context.opts["alembic_module_prefix"] or ""
     return [
         f"if {prefix}get_context().dialect.name in {MYSQL!r}:",
-        *(render_op_text(context, each) for each in operation.generated_columns()),
+        *(render_op_text(context, column) for column in operation.generated_columns()),
         "else:",
-        *(render_op_text(context, each) for each in operation.partial_indexes()),
+        *(render_op_text(context, index) for index in operation.partial_indexes()),
         "",  # ends the block
     ]
 
@@ -101,8 +101,8 @@ def _render(context: AutogenContext, operation: _IndexOutbox) -> list[str]:
 def _invoke(operations: Operations, operation: _IndexOutbox) -> None:
     """Run the operation for a caller that applies ``produce_migrations`` without a revision."""
     is_mysql = operations.get_context().dialect.name in MYSQL
-    for each in operation.generated_columns() if is_mysql else operation.partial_indexes():
-        operations.invoke(each)
+    for step in operation.generated_columns() if is_mysql else operation.partial_indexes():
+        operations.invoke(step)
 
 
 @comparators.dispatch_for("table")
@@ -131,8 +131,8 @@ def _render_item(
     context: AutogenContext,
 ) -> _Rendered:
     rendered = configured(kind, item, context) if configured else False
-    modules = (each.__module__ for each in type(item).__mro__)
-    if rendered is not False or not any(each.startswith(f"{_COLUMN_TYPES}.") for each in modules):
+    modules = (cls.__module__ for cls in type(item).__mro__)
+    if rendered is not False or not any(name.startswith(f"{_COLUMN_TYPES}.") for name in modules):
         return rendered
     context.imports.add(f"import {_COLUMN_TYPES}")
     # Only Alembic renders variants. Otherwise, bypass user_module_prefix, which names other types.
@@ -164,7 +164,7 @@ def _is_hidden(context: AutogenContext, item: object, *, is_live: bool) -> bool:
             return context.dialect.name != "postgresql"
         return is_mysql and item.name in GENERATED
     if is_live:
-        return is_mysql and item.name in [index_name(table, each) for each in GENERATED_KEYS]
+        return is_mysql and item.name in [index_name(table, key) for key in GENERATED_KEYS]
     return PARTIAL_INDEX in item.info and (
         is_mysql or not context.inspector.has_table(table.name, table.schema)
     )
@@ -174,8 +174,10 @@ def _outbox_for(context: AutogenContext, table: sa.Table) -> sa.Table | None:
     """Return the outbox in the target metadata that a defined or reflected table stands for."""
     default = context.dialect.default_schema_name
     wanted = (table.schema or default, table.name)
-    outboxes = filter(_is_outbox, context.sorted_tables)
-    return next((one for one in outboxes if (one.schema or default, one.name) == wanted), None)
+    for outbox in filter(_is_outbox, context.sorted_tables):
+        if (outbox.schema or default, outbox.name) == wanted:
+            return outbox
+    return None
 
 
 def _is_kept(live: object) -> bool:

@@ -51,8 +51,8 @@ class EventPlaces:
 
     @aggregate_types.validator
     def _check_aggregate_types(self, _: object, value: Sequence[object]) -> None:
-        for one in value:
-            check_class("aggregate_types", one, AggregateRoot)
+        for aggregate_type in value:
+            check_class("aggregate_types", aggregate_type, AggregateRoot)
 
     def __attrs_post_init__(self) -> None:
         self._sql = EventPlacesSql(self.table)
@@ -98,9 +98,9 @@ class EventPlaces:
 
 
 def _aggregate_names(classes: Sequence[type[AggregateRoot]]) -> Iterator[str]:
-    for one in classes:
-        yield one.aggregate_name
-        yield from _aggregate_names(one.__subclasses__())
+    for cls in classes:
+        yield cls.aggregate_name
+        yield from _aggregate_names(cls.__subclasses__())
 
 
 def _rounds(changes: Mapping[Change, Sequence[OutboxMessage]]) -> Iterator[list[dict[str, Any]]]:
@@ -114,13 +114,13 @@ def _rounds(changes: Mapping[Change, Sequence[OutboxMessage]]) -> Iterator[list[
             "version": checked_number(last, "aggregate_version"),
             "event_index": checked_number(last, "event_index"),
         }
-        free = next((one for one in rounds if (kind, key) not in one), None)
+        free = next((rows for rows in rounds if (kind, key) not in rows), None)
         if free is None:
             free = {}
             rounds.append(free)
         free[kind, key] = place
-    for one in rounds:
-        yield [one[aggregate] for aggregate in sorted(one)]  # consistent lock order
+    for round_rows in rounds:
+        yield [round_rows[aggregate] for aggregate in sorted(round_rows)]  # consistent lock order
 
 
 def _headers(

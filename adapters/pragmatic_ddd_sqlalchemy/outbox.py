@@ -204,8 +204,9 @@ def _check_same_table(store: SqlAlchemyOutboxStore, eager_store: object) -> None
         return
     schemas = [
         # The default schema is unknown until the engine has connected.
-        schema_of(one.table, one.engine) or getattr(one.engine.dialect, "default_schema_name", None)
-        for one in (store, eager_store)
+        schema_of(compared.table, compared.engine)
+        or getattr(compared.engine.dialect, "default_schema_name", None)
+        for compared in (store, eager_store)
     ]
     if store.table.name != eager_store.table.name or (all(schemas) and schemas[0] != schemas[1]):
         problem = (

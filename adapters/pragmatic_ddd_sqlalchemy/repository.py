@@ -147,7 +147,7 @@ class Repository(Generic[AggregateT]):
         if key is None:
             return None
         ids = zip(self._mapper.primary_key, key, strict=True)
-        conditions = (self._attribute(column) == one for column, one in ids)
+        conditions = (self._attribute(column) == key_part for column, key_part in ids)
         version = self._attribute(self._mapper.version_id_col)
         with _errors_translated():
             return self.session.scalar(

@@ -196,7 +196,7 @@ def _named_index_problems(
         index["name"]: (index["column_names"], bool(index["unique"]))
         for index in reflection.indexes[table.name]
     }
-    for index in sorted(defined, key=lambda one: str(one.name)):
+    for index in sorted(defined, key=lambda index: str(index.name)):
         columns, kind = index.columns.keys(), "unique index" if index.unique else "index"
         if live.get(index.name) != (columns, index.unique):
             yield f"table {table.fullname}: missing {kind} {index.name} on ({', '.join(columns)})"

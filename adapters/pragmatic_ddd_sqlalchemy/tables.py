@@ -172,9 +172,9 @@ def outbox_archive_table(
     if (existing := existing_table(metadata, name, schema, ARCHIVE_DDL)) is not None:
         return existing
     columns = [
-        sa.Column(one.name, one.type, nullable=one.nullable)
-        for one in outbox_message.columns
-        if one.name not in ("due_at", "claim_token", "claimed_at")
+        sa.Column(column.name, column.type, nullable=column.nullable)
+        for column in outbox_message.columns
+        if column.name not in ("due_at", "claim_token", "claimed_at")
     ]
     return sa.Table(
         name,

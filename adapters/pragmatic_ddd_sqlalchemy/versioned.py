@@ -89,7 +89,7 @@ def _version_column(table: sa.FromClause, cls: type) -> sa.ColumnElement[Any] | 
     column = getattr(declared, "column", declared)  # mapped_column() wraps a Column
     if isinstance(column, sa.Column) and table.c.contains_column(column):
         return column
-    named = next((each for each in table.c if _VERSION in (each.key, each.name)), None)
+    named = next((column for column in table.c if _VERSION in (column.key, column.name)), None)
     if named is None and isinstance(table, sa.Table):
         table.append_column(named := sa.Column(_VERSION, sa.Integer, nullable=False))
     return named

@@ -37,7 +37,7 @@ class Copied:
         is_full: Whether the batch has reached a limit, so that more rows are probably due.
         next_in: Unless it is full, the time until the next row is due, if there is one.
         last_in_line: If it is full, the event name of the due row that a relay would take last.
-        due_for: How long the batch's last row had been due, including any head start.
+        due_for: How long the batch's last row had been due, including any backdating.
     """
 
     event_types: Sequence[str]

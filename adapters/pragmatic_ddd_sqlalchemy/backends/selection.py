@@ -98,13 +98,13 @@ def is_embedded(dialect: sa.Dialect) -> bool:
     return backend is not None and backend.server is None
 
 
-def outbox_dialect(table: sa.Table, dialect: sa.Dialect, head_start: int = 0) -> IOutboxDialect:
-    """Return the statements for an outbox table, with a head start in seconds.
+def outbox_dialect(table: sa.Table, dialect: sa.Dialect, backdating: int = 0) -> IOutboxDialect:
+    """Return the statements for an outbox table, which backdate due rows by some seconds.
 
     Raises:
         OutboxSchemaError: The database is not supported.
     """
-    return backend_of(dialect).outbox(table, dialect, head_start)
+    return backend_of(dialect).outbox(table, dialect, backdating)
 
 
 def force_index(query: SelectT, table: sa.Table, index: str) -> SelectT:

@@ -47,7 +47,7 @@ class _Comparator(sa.types.TypeDecorator.Comparator[Decimal], sa.Numeric.Compara
     """Rejects operations that mix or change scales, which give wrong results on SQLite."""
 
     def operate(self, op: operators.OperatorType, *other: Any, **kwargs: Any) -> Any:  # noqa: ANN401  # SQLAlchemy's signature
-        elements = [_element(one) for one in other]
+        elements = [_element(operand) for operand in other]
         if op in _RESCALING_OPERATORS and not all(
             op is operators.mul and _is_integer(e) for e in elements
         ):
@@ -59,8 +59,8 @@ class _Comparator(sa.types.TypeDecorator.Comparator[Decimal], sa.Numeric.Compara
             )
         if op not in _RESCALING_OPERATORS:
             scale = cast("ExactDecimalType", self.type).scale  # no other type has this comparator
-            for each in elements:
-                _check_same_scale(op, each, scale)
+            for element in elements:
+                _check_same_scale(op, element, scale)
         return super().operate(op, *other, **kwargs)
 
     reverse_operate = operate
@@ -206,14 +206,14 @@ def _check_scales(
     Raises:
         ColumnValueError: The result would be wrong on SQLite.
     """
-    numbers = [one for one in operands if _is_number(one.type)]
-    scales = [one.type.scale for one in numbers if isinstance(one.type, ExactDecimalType)]
+    numbers = [operand for operand in operands if _is_number(operand.type)]
+    scales = [number.type.scale for number in numbers if isinstance(number.type, ExactDecimalType)]
     if op is None or not scales or op in _BOOLEAN_OPERATORS:
         return
-    if op is operators.mul and sum(not _is_integer(one) for one in numbers) == 1:
+    if op is operators.mul and sum(not _is_integer(number) for number in numbers) == 1:
         return
-    for one in numbers:
-        _check_same_scale(op, one, scales[0])
+    for number in numbers:
+        _check_same_scale(op, number, scales[0])
 
 
 def _element(other: object) -> object:

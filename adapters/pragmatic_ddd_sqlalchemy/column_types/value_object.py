@@ -169,5 +169,5 @@ def _problems_of_text(text: str, *, in_jsonb: bool) -> Iterator[str]:
     # The text is not quoted: it may belong to a field with repr=False.
     if in_jsonb and "\0" in text:
         yield "a string contains NUL, which JSONB cannot store"
-    if not text.isascii() and any("\ud800" <= each <= "\udfff" for each in text):
+    if not text.isascii() and any("\ud800" <= character <= "\udfff" for character in text):
         yield "a string contains a lone surrogate"

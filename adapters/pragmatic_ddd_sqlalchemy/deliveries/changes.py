@@ -55,7 +55,7 @@ class _LockedDelivery(DeliveryReference):
     last_error: str | None
 
 
-class _Outcome(NamedTuple):
+class _ChangeResult(NamedTuple):
     changed: list[_LockedDelivery]
     locked_elsewhere: list[_FoundDelivery]
 
@@ -218,7 +218,7 @@ class DeliveryChanges:
         rows: Sequence[DeliveryReference],
         revocation: ClaimRevocation | None,
         connection: sa.Connection,
-    ) -> _Outcome:
+    ) -> _ChangeResult:
         now = self._subscriptions.read(connection).now
         queues, busy = self._queues.lock(connection, {row["queue_key"] for row in rows})
         lease_ends = self._lease_ends(connection, queues)
@@ -242,7 +242,7 @@ class DeliveryChanges:
         changed_ids = {row["id"] for row in changed}
         emptied = _emptied(queues, [row for row in wanted if row["id"] in changed_ids])
         self._reschedule_unclaimed(connection, queues, emptied)
-        return _Outcome(changed, [row for row in wanted if row["id"] not in locked])
+        return _ChangeResult(changed, [row for row in wanted if row["id"] not in locked])
 
     def _lease_ends(
         self, connection: sa.Connection, queues: dict[str, QueueRow]

@@ -87,7 +87,7 @@ def durable_ddl(dialect_name: str, table: sa.Table | None = None) -> list[str]:
         ValueError: The database is not supported.
     """
     tables = durable_tables(sa.MetaData()) if table is None else [table]
-    return [statement for one in tables for statement in create_statements(one, dialect_name)]
+    return [statement for table in tables for statement in create_statements(table, dialect_name)]
 
 
 def rate_limit_table(metadata: sa.MetaData, schema: str | None = None) -> sa.Table:

@@ -46,8 +46,8 @@ class NameUse:
 
     def digests(self, *, is_former: bool = False) -> list[str]:
         """Return a digest for each event type; different ones if the group has left the name."""
-        texts = (f"{self.name}\0{one}\0{int(is_former)}" for one in self.event_types)
-        return [hashlib.sha256(one.encode()).hexdigest()[:_DIGEST_LENGTH] for one in texts]
+        texts = (f"{self.name}\0{event_type}\0{int(is_former)}" for event_type in self.event_types)
+        return [hashlib.sha256(text.encode()).hexdigest()[:_DIGEST_LENGTH] for text in texts]
 
 
 @attrs.frozen
@@ -70,7 +70,9 @@ class GroupSnapshot:
         """Return the other groups that use the name, except those that this one has replaced."""
         groups = self._groups(use.digests())
         own = groups.pop(self.group, None)
-        return sorted(one for one, at in groups.items() if not own or at >= own - _REPLACED_AFTER)
+        return sorted(
+            group for group, at in groups.items() if not own or at >= own - _REPLACED_AFTER
+        )
 
     def is_used(self, use: NameUse) -> bool:
         """Return whether any group has a record for the name."""
@@ -91,7 +93,9 @@ class GroupSnapshot:
         return any(at >= since - _REPLACED_AFTER for at in groups.values())
 
     def _groups(self, digests: Iterable[str]) -> dict[str, dt.datetime]:
-        found = [(at, group) for one in digests for group, at in self.times.get(one, {}).items()]
+        found = [
+            (at, group) for digest in digests for group, at in self.times.get(digest, {}).items()
+        ]
         return {group: at for at, group in sorted(found)}
 
 
@@ -181,9 +185,9 @@ class GroupRecords:
     ) -> None:
         """Copy the rows that the new name lacks, optionally only those written until a time."""
         source, copy = self.table.alias("source"), self.table.alias("copied")
-        keys = [one.name for one in self.table.primary_key if one.name != "subscriber"]
+        keys = [column.name for column in self.table.primary_key if column.name != "subscriber"]
         is_copy = sa.and_(copy.c.subscriber == new_name, *(copy.c[k] == source.c[k] for k in keys))
-        columns = [one.name for one in self.table.c if one.name != "subscriber"]
+        columns = [column.name for column in self.table.c if column.name != "subscriber"]
         rows = (
             sa.select(sa.literal(new_name), *(source.c[name] for name in columns))
             .select_from(source.outerjoin(copy, is_copy))

@@ -154,10 +154,10 @@ class JoinedUnitOfWork(SqlAlchemyUnitOfWork):
 
     def _reload(self) -> None:
         """Load what the rollback has expired, because async code cannot load it lazily."""
-        for one, before in self._loaded:
-            state = attributes.instance_state(one)
+        for instance, before in self._loaded:
+            state = attributes.instance_state(instance)
             if state.persistent and (names := state.unloaded & before.keys()):
-                self.session.refresh(one, names)
+                self.session.refresh(instance, names)
                 # Keep the version that the owner read, so that a concurrent update is detected.
                 if (key := version_key(state.mapper)) is not None and key in names:
-                    attributes.set_committed_value(one, key, before[key])
+                    attributes.set_committed_value(instance, key, before[key])

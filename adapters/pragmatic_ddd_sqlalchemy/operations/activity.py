@@ -219,7 +219,7 @@ def _estimate(
     many of some ids in between belong to the interval.
     """
     low, high = statistics.median_low(first), statistics.median_low(last)  # ignores a few replays
-    step = math.gcd(*(one - low for one in first))  # above 1 with auto_increment_increment
+    step = math.gcd(*(row_id - low for row_id in first))  # above 1 with auto_increment_increment
     ids = range(low, high, step)
     if not ids:
         return 0

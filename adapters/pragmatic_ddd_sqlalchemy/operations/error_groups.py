@@ -61,11 +61,11 @@ def group_by_error(letters: Iterable[DeadLetterSummary]) -> list[ErrorGroup]:
 
 
 def _pattern(letter: DeadLetterSummary) -> str:
-    ids = [one for one in (letter.message_id, letter.aggregate_id) if len(one) >= _MIN_ID_LENGTH]
+    ids = [id_ for id_ in (letter.message_id, letter.aggregate_id) if len(id_) >= _MIN_ID_LENGTH]
     error = letter.error
-    for one in ids:
-        if not _WORD.fullmatch(one):
-            error = error.replace(one, "*")
+    for id_ in ids:
+        if not _WORD.fullmatch(id_):
+            error = error.replace(id_, "*")
 
     def masked(match: re.Match[str]) -> str:
         word = match[0]

@@ -63,7 +63,7 @@ def is_stored_as_job(event_type: str, aggregate_type: str, aggregate_id: str) ->
 
 def _statuses(given: Iterable[OutboxStatus]) -> frozenset[OutboxStatus]:
     values = [given] if isinstance(given, str) else list(given)
-    if unknown := [one for one in values if one not in list(OutboxStatus)]:
+    if unknown := [status for status in values if status not in list(OutboxStatus)]:
         raise ValueError(
             f"statuses must be among {', '.join(OutboxStatus)}, got {safe_repr(unknown[0])}"
         )

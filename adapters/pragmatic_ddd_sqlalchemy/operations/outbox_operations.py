@@ -116,7 +116,9 @@ class OutboxOperations:
 
     def database_time(self) -> dt.datetime:
         """Return the time on the database's clock, which stamps the rows, in UTC."""
-        return self._transactions.read(lambda it: database_time(it, self.store.table))
+        return self._transactions.read(
+            lambda connection: database_time(connection, self.store.table)
+        )
 
     def status(self, *, limit: int = 20) -> StatusReport:
         """Return the backlog, the drain rate and up to ``limit`` blocked aggregates.
@@ -158,7 +160,9 @@ class OutboxOperations:
                 f"window must be from one second per interval to {_MAX_WINDOW.days} days, "
                 f"got {window} for {intervals} intervals"
             )
-        return self._transactions.read(lambda it: activity(it, self.store.table, window, intervals))
+        return self._transactions.read(
+            lambda connection: activity(connection, self.store.table, window, intervals)
+        )
 
     def search(
         self,
@@ -187,7 +191,7 @@ class OutboxOperations:
         is_first_due_page = after_id is None and _selects_due_rows(where)
         order = columns.id + 0 if is_first_due_page else columns.id
         query = query.order_by(order.desc() if newest_first else order).limit(limit + 1)
-        rows = self._transactions.read(lambda it: it.execute(query).all())
+        rows = self._transactions.read(lambda connection: connection.execute(query).all())
         entries = tuple(entry_of(row) for row in rows[:limit])
         return MessagePage(
             entries=entries, next_after_id=entries[-1].id if len(rows) > limit else None
@@ -196,7 +200,9 @@ class OutboxOperations:
     def count(self, where: MessageFilter = _EVERYTHING) -> int:
         """Return the number of matching messages."""
         query = self._select(where, sa.func.count())
-        return int(self._transactions.read(lambda it: it.execute(query).scalar_one()))
+        return int(
+            self._transactions.read(lambda connection: connection.execute(query).scalar_one())
+        )
 
     def message(self, message_id: str, *, context: int = 10) -> MessageDetail | None:
         """Return a message with up to ``context`` neighbors on each side; ``None`` if unknown.
@@ -237,7 +243,7 @@ class OutboxOperations:
                 at=utc(row.created_at),
                 **{name: getattr(row, name) for name in names},
             )
-            for row in self._transactions.read(lambda it: it.execute(query).all())
+            for row in self._transactions.read(lambda connection: connection.execute(query).all())
         ]
 
     def dead_letter_ids(
@@ -391,7 +397,7 @@ class OutboxOperations:
         sources, matching, newest_id = [sent], [sent], None
         if until is None:
             query = sa.select(sa.func.max(self.store.table.c.id))
-            newest_id = self._transactions.read(lambda it: it.scalar(query)) or 0
+            newest_id = self._transactions.read(lambda connection: connection.scalar(query)) or 0
             # These may be sent before their batch is reached. Read first, so that none is missed.
             unsent = [OutboxStatus.PENDING, OutboxStatus.PROCESSING]
             matching.insert(0, MessageFilter(only_unconfirmed=True))

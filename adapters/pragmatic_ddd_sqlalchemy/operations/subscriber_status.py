@@ -175,7 +175,7 @@ def known_subscribers(
     queries = [sa.select(*tables.subscriptions.c[key])] if registered else []
     if statuses:
         queries.append(by_status(tables.deliveries, statuses, *tables.deliveries.c[key]))
-    rows = (row for one in queries for row in connection.execute(one.distinct()))
+    rows = (row for query in queries for row in connection.execute(query.distinct()))
     return sorted({(group, name) for group, name in rows})
 
 

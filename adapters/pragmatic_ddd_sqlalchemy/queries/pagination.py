@@ -259,7 +259,8 @@ def _identify_a_row(keys: Sequence[SortKey]) -> bool:
         key.column for key in keys if isinstance(key.column, sa.Column) and key.nulls_first is None
     ]
     return any(
-        {column.key for column in unique} <= {one.key for one in columns if one.table is table}
+        {column.key for column in unique}
+        <= {column.key for column in columns if column.table is table}
         for table in (column.table for column in columns)
         for unique in _unique_columns(table)
     )
@@ -435,13 +436,13 @@ class OrderedQuery(Generic[RowT]):
         return found().columns(*range(width)).all(), keys
 
     def _check_order(self, keys: Sequence[_Keys]) -> None:
-        for one in keys:
-            self.order.position(one)
-        for one, following in itertools.pairwise(keys):
-            if one == following:
+        for row_keys in keys:
+            self.order.position(row_keys)
+        for row_keys, following in itertools.pairwise(keys):
+            if row_keys == following:
                 raise ValueError(
-                    f"two rows have the sort keys {one!r}, so rows would be skipped: add a key "
-                    "that distinguishes them"
+                    f"two rows have the sort keys {row_keys!r}, so rows would be skipped: add a "
+                    "key that distinguishes them"
                 )
 
 

@@ -25,7 +25,8 @@ class InboxSql:
 
     table: sa.Table
     namespace: str | None = attrs.field(
-        default=None, validator=attrs.validators.optional(lambda _, __, it: check_namespace(it))
+        default=None,
+        validator=attrs.validators.optional(lambda _, __, namespace: check_namespace(namespace)),
     )
     _insert: TableSql = attrs.field(init=False)
     _oldest: TableSql = attrs.field(init=False)

@@ -94,7 +94,7 @@ class WaitingRow:
 def check_record_size(row: Mapping[str, Any], largest_bytes: int) -> None:
     """Raise ``EventSerializationError`` for a row that would stop the connector permanently."""
     texts = [row[name] for name in RECORD_COLUMNS]
-    size = _RECORD_OVERHEAD_BYTES + sum(len(one.encode()) for one in texts)
+    size = _RECORD_OVERHEAD_BYTES + sum(len(text.encode()) for text in texts)
     if size > largest_bytes:
         raise EventSerializationError(
             row["event_type"],
@@ -153,7 +153,7 @@ class CdcRows:
                 self._query(self._statements.waiting, batch=batch)
             )
         ]
-        return sorted(found, key=lambda one: one.id)
+        return sorted(found, key=lambda row: row.id)
 
     def confirmable_ids(self, message_ids: Sequence[str]) -> list[int]:
         """Return the ids of these messages' rows, if they are waiting and not requeued."""
@@ -289,7 +289,7 @@ class CdcRows:
             delete = self._transactions.dialect.statements.delete
             delete.execute(connection, {"batch": as_json(list(messages))})
             self._insert(connection, list(messages.values()))
-        return [one.message_id for one in messages.values()]
+        return [message.message_id for message in messages.values()]
 
 
 def _aware(moment: dt.datetime) -> dt.datetime:

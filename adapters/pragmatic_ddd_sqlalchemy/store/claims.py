@@ -52,7 +52,7 @@ from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import (
 from pragmatic_ddd_sqlalchemy.connections.outages import Outages
 from pragmatic_ddd_sqlalchemy.primitives.sql import Sql
 from pragmatic_ddd_sqlalchemy.rows import NO_TOKEN, as_json, claimed_of, truncated
-from pragmatic_ddd_sqlalchemy.store.head_start import RetryHeadStart
+from pragmatic_ddd_sqlalchemy.store.priority import RetryPriority
 from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
 from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
 
@@ -82,7 +82,7 @@ class Claimer:
     dialect: IOutboxDialect
     transactions: StoreTransactions
     outages: Outages
-    retry_head_start: RetryHeadStart | None = None
+    retry_priority: RetryPriority | None = None
     # The row ids and tokens of claims that failed, but may have been committed.
     _in_doubt: set[tuple[int, str]] = attrs.field(factory=set, init=False)
     # The number of rows at which the last batch reached its byte limit. The next claim starts with
@@ -96,7 +96,7 @@ class Claimer:
     _expects_rows: bool = attrs.field(default=True, init=False)
     # Whether the last claim may have left due rows behind. Only then does their order matter.
     _has_left_rows: bool = attrs.field(default=False, init=False)
-    # New rows with a head start must not keep expired leases out of batch after batch.
+    # New rows that are backdated must not keep expired leases out of batch after batch.
     _has_passed_expired: bool = attrs.field(default=False, init=False)
 
     def claim_pending(
@@ -149,7 +149,7 @@ class Claimer:
 
         return self._run(claim, lease_seconds) if ids else []
 
-    def claim_lone(
+    def claim_single(
         self, stored: StoredMessage, lease_seconds: float
     ) -> list[ClaimedMessage] | None:
         """Claim a row in one statement, or return ``None`` if that needs a transaction."""
@@ -234,7 +234,7 @@ class Claimer:
 
         def noted_claim(connection: sa.Connection) -> list[ClaimedMessage]:
             taken = claim(connection)
-            fences[:] = [(one.id, one.claim_token) for one in taken]
+            fences[:] = [(row.id, row.claim_token) for row in taken]
             return taken
 
         try:
@@ -250,18 +250,20 @@ class Claimer:
         except BaseException:
             self._in_doubt.update(fences)
             raise
-        return [attrs.evolve(one, attempts=one.attempts + 1) for one in taken]
+        return [attrs.evolve(row, attempts=row.attempts + 1) for row in taken]
 
     def _update(self, statement: Sql, fences: Sequence[tuple[int, str]]) -> None:
         batch = as_json([{"id": row_id, "claim_token": token} for row_id, token in fences])
-        self.transactions.write(lambda it: statement.execute(it, {"batch": batch}).rowcount)
+        self.transactions.write(
+            lambda connection: statement.execute(connection, {"batch": batch}).rowcount
+        )
 
     def _lock_due(
         self, connection: sa.Connection, batch_size: int, confirmed: str, due_from: str | None
     ) -> Locked:
         """Lock due rows, and return as many as fit the batch size and the byte limit."""
-        if self._has_left_rows and self.retry_head_start is not None:
-            self.retry_head_start.give(connection)
+        if self._has_left_rows and self.retry_priority is not None:
+            self.retry_priority.give(connection)
         limit = min(batch_size, 2 * (self._cutoff or batch_size))
         statement, position = self.dialect.statements.lock_due, {}
         if due_from is not None and self.dialect.lock_due_from is not None:
@@ -287,7 +289,7 @@ class Claimer:
         """Decide whether the next claim may resume where this one began."""
         in_a_row = self._rows_in_a_row + len(taken) if len(taken) == batch_size else 0
         self._rows_in_a_row = in_a_row
-        if in_a_row < _LONG_BACKLOG_ROWS or any(one.failures or one.taken_over for one in taken):
+        if in_a_row < _LONG_BACKLOG_ROWS or any(row.failures or row.taken_over for row in taken):
             self._due_from = None
         elif due_from is None:
             self._due_from = str(locked.rows[0].due_at)
@@ -334,7 +336,7 @@ class Claimer:
         if not unreadable:
             return taken
         released = self._dead_letter_unreadable(connection, locked, token, unreadable)
-        return [one for one in taken if one.id not in released]
+        return [row for row in taken if row.id not in released]
 
     def _dead_letter_unreadable(
         self,

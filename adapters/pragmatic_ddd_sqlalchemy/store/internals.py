@@ -10,7 +10,7 @@ import sqlalchemy as sa
 from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.application.outbox.config import OutboxRelayConfig
 from pragmatic_ddd.application.outbox.destination.gate import DestinationGates
-from pragmatic_ddd.application.outbox.sending.timeouts import with_limits
+from pragmatic_ddd.application.outbox.sending.store_calls import with_limits
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports.metrics import PublishPath
 from pragmatic_ddd.ports.outbox_copy import Copied
@@ -35,11 +35,11 @@ from pragmatic_ddd_sqlalchemy.rows import (
 from pragmatic_ddd_sqlalchemy.schema import validate_tables
 from pragmatic_ddd_sqlalchemy.store.claims import Claimer
 from pragmatic_ddd_sqlalchemy.store.destination import DestinationRecords
-from pragmatic_ddd_sqlalchemy.store.head_start import RetryHeadStart
 from pragmatic_ddd_sqlalchemy.store.inserts import Inserter, TableLocation
 from pragmatic_ddd_sqlalchemy.store.latest_insert import LatestInsert
 from pragmatic_ddd_sqlalchemy.store.maintenance import Maintenance
 from pragmatic_ddd_sqlalchemy.store.notifications import Notifier
+from pragmatic_ddd_sqlalchemy.store.priority import RetryPriority
 from pragmatic_ddd_sqlalchemy.store.receipts import read_latest_topics
 from pragmatic_ddd_sqlalchemy.transactions import (
     StoreTransactions,
@@ -82,7 +82,7 @@ class StoreInternals:
     """The value of ``store.internals``. It implements the core's ``IStoreInternals``.
 
     Attributes:
-        has_head_start: Whether small commits pass the bulks that wait for a relay.
+        has_priority: Whether small commits pass the large commits that wait for a relay.
         transactions: The store's own short transactions.
         limited_transactions: The same with the default store timeout, so that a dead connection
             cannot stop a connector's confirmation forever.
@@ -93,19 +93,19 @@ class StoreInternals:
         latest_insert: Lets the pytest plugin report a row that it has missed.
     """
 
-    def __init__(self, store: _IStore, head_start_seconds: int) -> None:
+    def __init__(self, store: _IStore, backdating_seconds: int) -> None:
         engine = store.engine
         table = store.table
         self._store = store
-        self.has_head_start = head_start_seconds > 0
-        self.dialect = outbox_dialect(table, engine.dialect, head_start_seconds)
+        self.has_priority = backdating_seconds > 0
+        self.dialect = outbox_dialect(table, engine.dialect, backdating_seconds)
         self.inserter: IInserter = Inserter(
             table,
             store.horizon,
             self.dialect,
             TableLocation(engine, table),
             store.largest_record_bytes,
-            head_start_seconds,
+            backdating_seconds,
         )
         self.transactions = StoreTransactions(
             engine,
@@ -121,7 +121,7 @@ class StoreInternals:
             self.dialect,
             self.transactions,
             outages_of(engine),
-            RetryHeadStart(self.dialect.statements) if head_start_seconds else None,
+            RetryPriority(self.dialect.statements) if backdating_seconds else None,
         )
         self.maintenance = Maintenance(
             self.dialect.statements, self.transactions, store.horizon, store.archive
@@ -169,7 +169,7 @@ class StoreInternals:
         self._store.check_may_send()
         return self.claimer.copy_due(statement)
 
-    def claim_lone(
+    def claim_single(
         self, stored: StoredMessage, *, lease: dt.timedelta
     ) -> list[ClaimedMessage] | None:
         """See ``IStoreInternals``. Only MySQL and MariaDB have such a claim."""
@@ -177,7 +177,7 @@ class StoreInternals:
         if self._store.mode is not OutboxMode.RELAY:
             return []
         self._store.check_may_send()
-        return self.claimer.claim_lone(stored, lease.total_seconds())
+        return self.claimer.claim_single(stored, lease.total_seconds())
 
     def latest_topics(self, broker: str) -> set[str]:
         """See ``SendContext.latest_topics``. On a lagging replica, a used topic could look new."""

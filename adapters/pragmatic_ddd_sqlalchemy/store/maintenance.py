@@ -256,9 +256,12 @@ class Maintenance:
         problem: object = "they are locked"
         try:
             for attempt in range(_MAX_WAKE_ATTEMPTS):
-                if self.transactions.read(lambda it: find.execute(it, batch).first()) is None:
+                parked = self.transactions.read(
+                    lambda connection: find.execute(connection, batch).first()
+                )
+                if parked is None:
                     return
-                self.transactions.write(lambda it: self._wake(it, aggregates))
+                self.transactions.write(lambda connection: self._wake(connection, aggregates))
                 back_off(attempt)
         except OutboxStoreError as error:  # the replay or skip itself has succeeded
             problem = error

@@ -48,9 +48,9 @@ from pragmatic_ddd_sqlalchemy.rows import (
 )
 from pragmatic_ddd_sqlalchemy.statements.inbox_sql import InboxSql
 from pragmatic_ddd_sqlalchemy.store.cdc import LARGEST_RECORD_BYTES, CdcLag, CdcRows
-from pragmatic_ddd_sqlalchemy.store.head_start import HEAD_START_SECONDS
 from pragmatic_ddd_sqlalchemy.store.internals import StoreInternals
 from pragmatic_ddd_sqlalchemy.store.listener import Listener
+from pragmatic_ddd_sqlalchemy.store.priority import BACKDATING_SECONDS
 from pragmatic_ddd_sqlalchemy.tables import ARCHIVE_DDL, DDL, MAX_RECEIPT_LENGTH, outbox_message
 from pragmatic_ddd_sqlalchemy.transactions import (
     NoSharedTransactions,
@@ -125,7 +125,7 @@ class SqlAlchemyOutboxStore:
     notify: bool = attrs.field(default=False, validator=of_type(bool), kw_only=True)
     mode: OutboxMode = attrs.field(default=OutboxMode.RELAY, converter=checked_mode, kw_only=True)
     largest_record_bytes: int = attrs.field(default=LARGEST_RECORD_BYTES, kw_only=True)
-    # Set by ``Application``; see ``store.head_start``.
+    # Set by ``Application``; see ``store.priority``. The keyword is released.
     _has_head_start: bool = attrs.field(
         default=False, kw_only=True, alias="_has_head_start", repr=False
     )
@@ -142,7 +142,7 @@ class SqlAlchemyOutboxStore:
         if self.mode is not OutboxMode.RELAY and backend.cdc is None:
             raise ConfigurationError([NEEDS_SERVER])
         watch_errors(self.engine.dialect)
-        self.internals = StoreInternals(self, HEAD_START_SECONDS if self._has_head_start else 0)
+        self.internals = StoreInternals(self, BACKDATING_SECONDS if self._has_head_start else 0)
         self.cdc = CdcRows(
             None if backend.cdc is None else backend.cdc(self.table, self.engine.dialect),
             self.internals.transactions,
@@ -266,11 +266,11 @@ class SqlAlchemyOutboxStore:
             self.internals.dialect.statements.mark_sent,
             [
                 {
-                    "id": one.claimed.id,
-                    "claim_token": one.claimed.claim_token,
-                    "receipt": truncated(one.receipt, MAX_RECEIPT_LENGTH),
+                    "id": sent.claimed.id,
+                    "claim_token": sent.claimed.claim_token,
+                    "receipt": truncated(sent.receipt, MAX_RECEIPT_LENGTH),
                 }
-                for one in delivered
+                for sent in delivered
             ],
         )
 
@@ -282,14 +282,17 @@ class SqlAlchemyOutboxStore:
     def retry_later(self, failed: Sequence[FailedTry]) -> int:
         return self._record_results(
             self.internals.dialect.statements.retry_later,
-            [failure_of(one) | {"retry_in": one.retry_in.total_seconds()} for one in failed],
+            [
+                failure_of(attempt) | {"retry_in": attempt.retry_in.total_seconds()}
+                for attempt in failed
+            ],
             {"horizon": self.horizon.total_seconds()},
         )
 
     def mark_failed(self, failed: Sequence[FailedTry]) -> int:
         if not failed:
             return 0
-        failures = [failure_of(one) for one in failed]
+        failures = [failure_of(attempt) for attempt in failed]
         return self._write_results(
             lambda connection: self.internals.dialect.dead_letter(connection, failures),
             is_one_statement=self.internals.dialect.can_dead_letter_at_once(failures),

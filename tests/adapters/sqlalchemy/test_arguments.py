@@ -87,10 +87,10 @@ def test_an_invalid_store_argument_is_named(
 @pytest.mark.parametrize(
     ("call", "problem"),
     [
-        (lambda shop, it: validate_schema(shop.engine, it), "^table = 30: expected a Table$"),
-        (lambda _, it: ddl("sqlite", it), "^table = 30: expected a Table$"),
+        (lambda shop, wrong: validate_schema(shop.engine, wrong), "^table = 30: expected a Table$"),
+        (lambda _, wrong: ddl("sqlite", wrong), "^table = 30: expected a Table$"),
         (
-            lambda shop, it: make_sqlite_safe(shop.engine, busy_timeout=it),
+            lambda shop, wrong: make_sqlite_safe(shop.engine, busy_timeout=wrong),
             "^busy_timeout = 30: expected a timedelta$",
         ),
     ],

@@ -107,8 +107,8 @@ def test_conflicts_and_read_only_errors_are_recognized() -> None:
     conflicts = [DEADLOCK, SERIALIZATION, MYSQL[1020], MYSQL[1205], MYSQL[1213]]
     read_only = [READ_ONLY, MYSQL[1290], MYSQL[1792], MYSQL[1836]]
 
-    assert all(is_conflict(each) and not is_read_only(each) for each in conflicts)
-    assert all(is_read_only(each) and not is_conflict(each) for each in read_only)
+    assert all(is_conflict(error) and not is_read_only(error) for error in conflicts)
+    assert all(is_read_only(error) and not is_conflict(error) for error in read_only)
     assert not is_conflict(UNIQUE)
     assert not is_conflict(KeyError())
 

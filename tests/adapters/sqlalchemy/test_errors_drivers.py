@@ -179,7 +179,7 @@ def test_transaction_operations_report_an_unknown_outcome(shop, driver):
 
 def test_a_database_error_after_the_commit_is_not_retryable(tmp_path):
     with sqlite_shop(tmp_path) as shop, SqlAlchemyUnitOfWork(shop.sessions()) as work:
-        sa.event.listen(work.session, "after_commit", lambda one: one.execute(sa.select(1)))
+        sa.event.listen(work.session, "after_commit", lambda session: session.execute(sa.select(1)))
         work.add(Order.place("o1"))
         with pytest.raises(CommitOutcomeUnknownError):
             work.commit()

@@ -196,12 +196,12 @@ def test_an_existing_aggregate_has_a_previous_position_from_its_second_tracked_e
 def test_aggregates_that_did_not_opt_in_cause_no_statements(ground: Ground) -> None:
     with statements_of(ground.engine) as statements, ground.sessions.begin() as session:
         counter, note = Counter(id="c1"), Note(id="n1", text="")
-        for one in (counter, note):
-            one.collect_event(Happened(aggregate_id=one.id))
-            session.add(one)
+        for aggregate in (counter, note):
+            aggregate.collect_event(Happened(aggregate_id=aggregate.id))
+            session.add(aggregate)
 
     assert [previous for _, previous, _ in ground.chain()] == [None, None]
-    assert not [one for one in statements if places.name in one]
+    assert not [sql for sql in statements if places.name in sql]
 
 
 def test_a_recorded_event_has_no_position(ground: Ground) -> None:
@@ -212,8 +212,8 @@ def test_a_recorded_event_has_no_position(ground: Ground) -> None:
         session.get_one(Order, "o1").pay()
     ground.pay()
 
-    assert [one for one in ground.chain() if one[0] == "None.0"] == [("None.0", None, None)]
-    assert [one for one in ground.chain() if one[0] != "None.0"] == [
+    assert [link for link in ground.chain() if link[0] == "None.0"] == [("None.0", None, None)]
+    assert [link for link in ground.chain() if link[0] != "None.0"] == [
         ("1.0", "0.0", None),
         ("2.0", "1.0", None),
         ("3.0", "2.0", None),
@@ -230,7 +230,7 @@ def test_a_commit_needs_a_constant_number_of_extra_statements(ground: Ground, or
             session.get_one(Order, order_id).pay()
             session.get_one(Order, order_id).pay()
 
-    about_places = [one for one in statements if places.name in one]
+    about_places = [sql for sql in statements if places.name in sql]
     assert len(about_places) == (2 if ground.engine.dialect.name == "mysql" else 1)
     assert len(ground.chain()) == 3 * orders
 
@@ -285,7 +285,7 @@ def test_concurrent_writers_keep_each_aggregates_positions_consecutive(
             list(pool.map(work, range(4)))
 
         chain = ground.chain()
-        hot = [one for one in chain if one != ("1.0", "0.0", None)]
+        hot = [link for link in chain if link != ("1.0", "0.0", None)]
         assert len(chain) == 1 + 2 * 32
         assert hot == [(f"{n}.0", f"{n - 1}.0", None) for n in range(2, 34)]
 

@@ -69,7 +69,7 @@ def _sent(database: OutboxDatabase, count: int) -> dict[str, OutboxMessage]:
     store = database.store()
     claimed = store.claim_pending(batch_size=count + 1, lease=A_MINUTE)
     store.mark_sent(delivered(*claimed))
-    return {one.message.message_id: one.message for one in claimed}
+    return {row.message.message_id: row.message for row in claimed}
 
 
 @given(st.lists(EVENTS, min_size=5, max_size=8))
@@ -159,12 +159,12 @@ def test_edge_case_values_round_trip_through_the_eager_path(
         for number, message in enumerate(_messages(AWKWARD))
     ]
     stored = store.store(messages, reservation=Reservation(claim_token="t", grace=A_MINUTE))
-    assert [one.claim.message for one in stored if one.claim is not None] == messages
-    store.release([one.claim for one in stored if one.claim is not None])
+    assert [row.claim.message for row in stored if row.claim is not None] == messages
+    store.release([row.claim for row in stored if row.claim is not None])
 
-    claimed = store.claim([one.id for one in stored], lease=A_MINUTE)
+    claimed = store.claim([row.id for row in stored], lease=A_MINUTE)
 
-    _check_awkward({one.message.message_id: one.message for one in claimed})
+    _check_awkward({row.message.message_id: row.message for row in claimed})
 
 
 def test_edge_case_values_round_trip_through_a_session(

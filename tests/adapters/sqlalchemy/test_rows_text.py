@@ -106,11 +106,11 @@ def _check_told_apart(database: OutboxDatabase, texts: Sequence[str]) -> None:
 
     stored = store.store(messages, reservation=Reservation(claim_token="t", grace=A_MINUTE))
     # Claimed on insert, because each belongs to an aggregate without other unsent rows.
-    claims = [one.claim for one in stored if one.claim is not None]
-    assert [one.message for one in claims] == messages
+    claims = [row.claim for row in stored if row.claim is not None]
+    assert [row.message for row in claims] == messages
     assert store.release(claims) == len(texts)
     claimed = store.claim_pending(batch_size=len(texts), lease=A_MINUTE)
-    assert {one.message.message_id: one.message for one in claimed} == dict(
+    assert {row.message.message_id: row.message for row in claimed} == dict(
         zip(texts, messages, strict=True)
     )
     assert store.mark_failed(failed(*claimed)) == len(texts)
@@ -149,8 +149,8 @@ def test_an_odd_claim_token_proves_ownership(
         assert stored.claim is not None
         claims.append(stored.claim)
     strangers = [
-        attrs.evolve(one, claim_token=other.claim_token)
-        for one, other in zip(claims, [*claims[1:], claims[0]], strict=True)
+        attrs.evolve(row, claim_token=other.claim_token)
+        for row, other in zip(claims, [*claims[1:], claims[0]], strict=True)
     ]
 
     assert store.mark_sent(delivered(*strangers)) == 0
@@ -182,8 +182,8 @@ def _check_errors_and_receipts(database: OutboxDatabase) -> None:
     store = database.store()
     store.store([a_message(f"m{n}", of=str(n)) for n in range(4 * len(_TEXTS))])
     claimed = {
-        int(one.message.message_id[1:]): one
-        for one in store.claim_pending(batch_size=4 * len(_TEXTS), lease=A_MINUTE)
+        int(row.message.message_id[1:]): row
+        for row in store.claim_pending(batch_size=4 * len(_TEXTS), lease=A_MINUTE)
     }
     for number, text in enumerate(_TEXTS):
         sent, tried, dead, skipped = (f"m{4 * number + step}" for step in range(4))

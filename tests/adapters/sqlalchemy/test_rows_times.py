@@ -92,7 +92,7 @@ def test_due_rows_are_claimed_immediately_in_the_order_they_were_raised(
 
     claimed = store.claim_pending(batch_size=1000, lease=A_MINUTE)
 
-    assert [one.message.message_id for one in claimed] == [f"m{n}" for n in range(1000)]
+    assert [row.message.message_id for row in claimed] == [f"m{n}" for n in range(1000)]
 
 
 def _check_ages(database: OutboxDatabase) -> None:

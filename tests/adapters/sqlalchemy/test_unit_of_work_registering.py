@@ -209,7 +209,7 @@ def test_a_repository_saves_what_is_registered_with_it(any_shop: Shop) -> None:
         orders = Repository(Order, work.session)
         order = orders.find_by_id("o1")
         assert order is not None
-        work.register(order, repository=orders, logic=lambda one: one.pay())
+        work.register(order, repository=orders, logic=lambda order: order.pay())
         work.register(Order.place("o2"), repository=orders)
         work.commit()
 
@@ -255,8 +255,8 @@ def test_an_aggregate_registered_twice_with_a_repository_is_saved_once(any_shop:
     with work_in(any_shop) as work:
         orders = Repository(Order, work.session)
         order = work.get(Order, "o1")
-        work.register(order, logic=lambda one: one.pay())
-        work.register(order, repository=orders, logic=lambda one: one.pay())
+        work.register(order, logic=lambda order: order.pay())
+        work.register(order, repository=orders, logic=lambda order: order.pay())
         work.register(order, repository=orders)
         work.commit()
 
@@ -351,7 +351,7 @@ def test_operations_of_a_new_aggregate_without_events_are_forgotten_when_it_is_s
 ) -> None:
     counter = Counter(id="c1")
     with work_in(any_shop) as work:
-        work.register(counter, logic=lambda one: one.record_operation("test.counter.begin"))
+        work.register(counter, logic=lambda counter: counter.record_operation("test.counter.begin"))
         work.commit()
 
     assert (counter.version, len(counter.triggered_operations)) == (1, 0)
@@ -416,7 +416,7 @@ def test_an_aggregate_removed_before_registration_stays_removed(any_shop: Shop) 
     with work_in(any_shop) as work:
         order = work.get(Order, "o1")
         work.session.delete(order)
-        work.register(order, logic=lambda one: one.say_paid())
+        work.register(order, logic=lambda order: order.say_paid())
         work.commit()
 
     assert any_shop.orders() == {}

@@ -173,7 +173,7 @@ class Process:
 
     def claim_row(self, stored: StoredMessage) -> None:
         """Claim a committed outbox row, as the eager publisher does."""
-        claimed = self.app.store.internals.claim_lone(stored, lease=LEASE)
+        claimed = self.app.store.internals.claim_single(stored, lease=LEASE)
         if claimed is None:
             claimed = self.app.store.claim([stored.id], lease=LEASE)
         self.messages += claimed

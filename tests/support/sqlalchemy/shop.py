@@ -50,7 +50,7 @@ class RecordingEagerPath:
 
     @property
     def announced_types(self) -> list[str]:
-        return [one.message.event_type for stored, _ in self.announced for one in stored]
+        return [row.message.event_type for stored, _ in self.announced for row in stored]
 
 
 @attrs.define

@@ -117,9 +117,9 @@ def partial_index_problems(
             yield f"missing index {name} on ({', '.join(columns)}) WHERE {rows}"
 
 
-def same_expression(one: str, other: str) -> bool:
+def same_expression(expression: str, other: str) -> bool:
     """Compare two SQL conditions, ignoring casts, identifier quotes, parentheses and spaces."""
-    return _normalized(one) == _normalized(other)
+    return _normalized(expression) == _normalized(other)
 
 
 def _normalized(expression: str) -> str:

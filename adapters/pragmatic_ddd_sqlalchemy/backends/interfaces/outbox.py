@@ -4,8 +4,8 @@ The text of a statement does not depend on the number of rows: a batch is passed
 parameter, ``:batch``. Statements named ``lock_*`` skip rows that another transaction has locked,
 except ``lock_dead_letters``, which waits.
 
-Rows are claimed by due time. With a head start, the statements that make a row due at once set
-that time earlier, so that the row passes bulks; see ``store.head_start``.
+Rows are claimed by due time. The statements that make a row due at once set that time back by
+``backdating`` seconds, so that the row passes large commits; see ``store.priority``.
 """
 
 import functools
@@ -132,8 +132,8 @@ class Statements(Generic[T]):
             of their aggregate, with the ``due_at`` of that newer row.
         move_due: Sets ``due_at``.
         lock_due_again: Selects, among ``limit`` blocking rows, the retries and expired claims that
-            have become due within the head start.
-        give_head_start: Moves ``due_at`` back by the head start, by id.
+            have become due in the last ``backdating`` seconds.
+        backdate: Moves ``due_at`` back by ``backdating`` seconds, by id.
         mark_sent: Fenced. A row that is already SENT with the same token is not changed.
         release: Fenced.
         count_attempt: Fenced. Adds one attempt.
@@ -170,7 +170,7 @@ class Statements(Generic[T]):
     lock_stragglers: T
     move_due: T
     lock_due_again: T
-    give_head_start: T
+    backdate: T
     mark_sent: T
     release: T
     count_attempt: T
@@ -198,9 +198,9 @@ class Statements(Generic[T]):
 
 
 def names_of(
-    table: sa.Table, dialect: sa.Dialect, head_start: int = 0
+    table: sa.Table, dialect: sa.Dialect, backdating: int = 0
 ) -> dict[str, str | sa.Table]:
-    """Return the table, its quoted index names and the head start in seconds, by placeholder."""
+    """Return the table, its quoted index names and the backdating in seconds, by placeholder."""
     preparer = dialect.identifier_preparer
     names = {
         suffix: preparer.quote(index_name(table, suffix))
@@ -208,7 +208,7 @@ def names_of(
     }
     return {
         "outbox": table,
-        "head_start": str(head_start),
+        "backdating": str(backdating),
         "claimed_columns": ", ".join(f"o.{column}" for column in CLAIMED_COLUMNS),
         "entry_columns": ", ".join(f"o.{column}" for column in ENTRY_COLUMNS),
         **{placeholder: name.replace(":", r"\:") for placeholder, name in names.items()},
@@ -268,11 +268,11 @@ class IOutboxDialect(Protocol):
         connection: sa.Connection,
         rows: Sequence[dict[str, Any]],
         reservation: Reservation | None,
-        head_start: int = 0,
+        backdating: int = 0,
     ) -> dict[str, Inserted]:
         """Insert rows in order in the open transaction, and claim those that are eligible.
 
-        The other rows are due ``head_start`` seconds before their creation.
+        The other rows are due ``backdating`` seconds before their creation.
 
         Returns:
             For each message id, the row id and whether the row was claimed on insert.

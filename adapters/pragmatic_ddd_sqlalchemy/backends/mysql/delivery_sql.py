@@ -1,4 +1,4 @@
-"""MySQL and MariaDB statements for ``lone_events``, ``finished_calls`` and ``drained_queues``.
+"""MySQL and MariaDB statements for ``single_event``, ``finished_calls`` and ``drained_queues``.
 
 To store an event, lists are written out with numbered parameters, so a text depends on their
 lengths. A JSON batch of deliveries would need INSERT ... SELECT, which takes a table lock for the

@@ -65,9 +65,9 @@ WHERE {waits} AND o.due_at > UTC_TIMESTAMP(6)""",
     "parked_until": """UTC_TIMESTAMP(6) + INTERVAL LEAST(GREATEST(
     TIMESTAMPDIFF(MICROSECOND, o.created_at, UTC_TIMESTAMP(6)), 60000000), 3600000000)
     MICROSECOND""",
-    "due_first": "LEAST(o.created_at, UTC_TIMESTAMP(6)) - INTERVAL {head_start} SECOND",
+    "due_first": "LEAST(o.created_at, UTC_TIMESTAMP(6)) - INTERVAL {backdating} SECOND",
     "has_just_become_due": """o.due_sort
-    BETWEEN UTC_TIMESTAMP(6) - INTERVAL {head_start} SECOND AND UTC_TIMESTAMP(6)""",
+    BETWEEN UTC_TIMESTAMP(6) - INTERVAL {backdating} SECOND AND UTC_TIMESTAMP(6)""",
     # With ORDER BY id alone, MySQL would read and sort all rows of the aggregate.
     "oldest_p": "ORDER BY p.aggregate_type, p.aggregate_id, p.id LIMIT 1",
     # MySQL cannot lock a JSON_TABLE and needs OF. MariaDB lacks OF and ignores this comment.
@@ -140,7 +140,7 @@ FROM (
 WHERE {has_just_become_due}
 FOR UPDATE {of_o} SKIP LOCKED
 """,
-    give_head_start="UPDATE {ids} {by_id} SET o.due_at = o.due_at - INTERVAL {head_start} SECOND",
+    backdate="UPDATE {ids} {by_id} SET o.due_at = o.due_at - INTERVAL {backdating} SECOND",
     mark_sent="""
 UPDATE JSON_TABLE(:batch, '$[*]' COLUMNS (
     id BIGINT PATH '$.id', claim_token {key} PATH '$.claim_token',
@@ -390,9 +390,9 @@ class MySqlDialect:
     _lock_successors: Sql
 
     @classmethod
-    def for_table(cls, table: sa.Table, dialect: sa.Dialect, head_start: int = 0) -> Self:
+    def for_table(cls, table: sa.Table, dialect: sa.Dialect, backdating: int = 0) -> Self:
         """Build the statements for a table."""
-        names = FRAGMENTS | names_of(table, dialect, head_start)
+        names = FRAGMENTS | names_of(table, dialect, backdating)
         return cls(
             statements=render_all(STATEMENTS, names),
             find_due=render(_FIND_DUE, names),
@@ -409,9 +409,9 @@ class MySqlDialect:
         connection: sa.Connection,
         rows: Sequence[dict[str, Any]],
         reservation: Reservation | None,
-        head_start: int = 0,
+        backdating: int = 0,
     ) -> dict[str, Inserted]:
-        return self._insert.insert(connection, rows, reservation, head_start)
+        return self._insert.insert(connection, rows, reservation, backdating)
 
     def insert_unconfirmed(
         self, connection: sa.Connection, rows: Sequence[dict[str, Any]]

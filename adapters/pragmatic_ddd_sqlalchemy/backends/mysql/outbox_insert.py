@@ -119,20 +119,20 @@ class MySqlInsert:
         connection: sa.Connection,
         rows: Sequence[dict[str, Any]],
         reservation: Reservation | None,
-        head_start: int,
+        backdating: int,
     ) -> dict[str, Inserted]:
         """Insert rows in the given order; see ``IOutboxDialect.insert``."""
         limits_of(connection).check_packet_size(rows)
         claims = self._claims(connection, rows, reservation)
         if len(rows) == 1:
-            inserted = self._insert_lone_row(
-                connection, rows[0], claims.reservations[0], head_start
+            inserted = self._insert_single_row(
+                connection, rows[0], claims.reservations[0], backdating
             )
             if inserted is not None:
                 return inserted
         clock = claims.clock or self._read_clock(connection)
         values = [
-            row | _initial_state(clock, claim, head_start)
+            row | _initial_state(clock, claim, backdating)
             for row, claim in zip(rows, claims.reservations, strict=True)
         ]
         self._insert.execute_many(connection, values)
@@ -148,12 +148,12 @@ class MySqlInsert:
         self._insert_unconfirmed.execute_many(connection, values)
         return self._read_ids(connection, values)
 
-    def _insert_lone_row(
+    def _insert_single_row(
         self,
         connection: sa.Connection,
         row: dict[str, Any],
         claim: Reservation | None,
-        head_start: int,
+        backdating: int,
     ) -> dict[str, Inserted] | None:
         """Insert a row, or return ``None`` if the session's default database is not known."""
         default_schema = None  # it is irrelevant for a table with a schema
@@ -165,7 +165,7 @@ class MySqlInsert:
         parameters = {
             "default_schema": default_schema,
             "claim_token": None if claim is None else claim.claim_token,
-            "due_in": -head_start if claim is None else claim.grace.total_seconds(),
+            "due_in": -backdating if claim is None else claim.grace.total_seconds(),
         }
         try:
             result = self._insert_one.execute(connection, row | parameters)
@@ -250,7 +250,7 @@ def _naive_utc(clock: dt.datetime | str) -> dt.datetime:
 
 
 def _initial_state(
-    clock: dt.datetime, claim: Reservation | None, head_start: int
+    clock: dt.datetime, claim: Reservation | None, backdating: int
 ) -> dict[str, Any]:
     """Return the status, claim and time columns of a new row."""
     return {
@@ -259,7 +259,7 @@ def _initial_state(
         "failures": 0,
         "claim_token": None if claim is None else claim.claim_token,
         "claimed_at": None if claim is None else clock,
-        "due_at": clock - dt.timedelta(seconds=head_start)
+        "due_at": clock - dt.timedelta(seconds=backdating)
         if claim is None
         else clock + claim.grace,
         "created_at": clock,

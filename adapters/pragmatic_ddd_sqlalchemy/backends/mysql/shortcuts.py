@@ -7,12 +7,12 @@ from pragmatic_ddd_sqlalchemy.backends.interfaces.shortcuts import (
 )
 from pragmatic_ddd_sqlalchemy.backends.mysql.drained_queues import DrainedQueues
 from pragmatic_ddd_sqlalchemy.backends.mysql.finished_calls import FinishedCalls
-from pragmatic_ddd_sqlalchemy.backends.mysql.lone_events import LoneEvents
+from pragmatic_ddd_sqlalchemy.backends.mysql.single_event import SingleEventInsert
 
 
 def _for_store(parts: StoreParts) -> DeliveryShortcuts:
     return DeliveryShortcuts(
-        store_in_transaction=LoneEvents(parts.tables, parts.outbox, parts.appender),
+        store_in_transaction=SingleEventInsert(parts.tables, parts.outbox, parts.appender),
         complete=FinishedCalls(parts.tables.deliveries),
         release=DrainedQueues(parts.tables),
     )

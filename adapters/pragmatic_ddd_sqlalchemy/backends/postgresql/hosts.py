@@ -41,9 +41,9 @@ def connect_asyncpg(
         {**parameters, "host": host, "port": port, "timeout": timeout}
         for host, port in zip(hosts, ports, strict=True)
     )
-    for one in others:
+    for host_parameters in others:
         try:
-            return connect(**one)
+            return connect(**host_parameters)
         except Exception as error:
             # SQLAlchemy 2.1 wraps asyncpg's errors.
             names = {type(error).__name__, type(error.__cause__).__name__}

@@ -59,9 +59,9 @@ FRAGMENTS = {
         AND o.created_at > clock_timestamp() + interval '1 second'))""",
     "parked_until": """clock_timestamp() + LEAST(
     GREATEST(clock_timestamp() - o.created_at, interval '1 minute'), interval '1 hour')""",
-    "due_first": "LEAST(o.created_at, clock_timestamp()) - interval '{head_start} seconds'",
+    "due_first": "LEAST(o.created_at, clock_timestamp()) - interval '{backdating} seconds'",
     "has_just_become_due": """CASE WHEN o.status IN ('PENDING', 'PROCESSING') THEN o.due_at
-    BETWEEN clock_timestamp() - interval '{head_start} seconds' AND clock_timestamp() END""",
+    BETWEEN clock_timestamp() - interval '{backdating} seconds' AND clock_timestamp() END""",
 }
 
 # lock_due hashes the aggregates that have a blocking row, and probes only their rows. Probes can be
@@ -134,8 +134,8 @@ WHERE o.id = ANY (ARRAY(
 )) AND {has_just_become_due}
 FOR UPDATE OF o SKIP LOCKED
 """,
-    give_head_start="""
-UPDATE {outbox} AS o SET due_at = o.due_at - interval '{head_start} seconds' WHERE o.id IN ({ids})
+    backdate="""
+UPDATE {outbox} AS o SET due_at = o.due_at - interval '{backdating} seconds' WHERE o.id IN ({ids})
 """,
     mark_sent="""
 UPDATE {outbox} AS o
@@ -479,11 +479,11 @@ class _PostgreSqlInsert:
         connection: sa.Connection,
         rows: Sequence[dict[str, Any]],
         reservation: Reservation | None,
-        head_start: int = 0,
+        backdating: int = 0,
     ) -> dict[str, Inserted]:
         """Insert rows in the given order; see ``IOutboxDialect.insert``."""
         sql, parameters = self._statement(rows, reservation)
-        parameters["head_start"] = float(head_start)  # the driver chooses a type per integer
+        parameters["head_start"] = float(backdating)  # the driver chooses a type per integer
         return {
             message_id: Inserted(id=row_id, owned=owned, default_schema=schema)
             for message_id, row_id, owned, schema in sql.execute(connection, parameters).all()
@@ -517,9 +517,9 @@ class PostgreSqlDialect:
     _dead_letter: Sql
 
     @classmethod
-    def for_table(cls, table: sa.Table, dialect: sa.Dialect, head_start: int = 0) -> Self:
+    def for_table(cls, table: sa.Table, dialect: sa.Dialect, backdating: int = 0) -> Self:
         """Build the statements for a table."""
-        names = FRAGMENTS | names_of(table, dialect, head_start)
+        names = FRAGMENTS | names_of(table, dialect, backdating)
         return cls(
             statements=render_all(STATEMENTS, names),
             insert=_PostgreSqlInsert.for_table(table, dialect),
@@ -535,9 +535,9 @@ class PostgreSqlDialect:
         connection: sa.Connection,
         rows: Sequence[dict[str, Any]],
         reservation: Reservation | None,
-        head_start: int = 0,
+        backdating: int = 0,
     ) -> dict[str, Inserted]:
-        return self._insert.insert(connection, rows, reservation, head_start)
+        return self._insert.insert(connection, rows, reservation, backdating)
 
     def insert_unconfirmed(
         self, connection: sa.Connection, rows: Sequence[dict[str, Any]]

@@ -44,7 +44,7 @@ FRAGMENTS = {
 JOIN {outbox} AS o ON o.aggregate_type = b.aggregate_type AND o.aggregate_id = b.aggregate_id
 WHERE o.status NOT IN ('SENT', 'SKIPPED') AND {waits} AND o.due_at > {now}""",
     "due_first": """(strftime('%Y-%m-%d %H:%M:%f', min(o.created_at, {now}),
-    '-{head_start} seconds') || '000')""",
+    '-{backdating} seconds') || '000')""",
     "now": "(strftime('%Y-%m-%d %H:%M:%f', 'now') || '000')",
     "ids": "SELECT value FROM json_each(:batch)",
     "id_and_token": """(
@@ -113,11 +113,11 @@ SELECT o.id FROM (
     LIMIT :limit
 ) AS o
 WHERE o.status <> 'FAILED' AND o.due_at
-    BETWEEN strftime('%Y-%m-%d %H:%M:%f', 'now', '-{head_start} seconds') || '000' AND {now}
+    BETWEEN strftime('%Y-%m-%d %H:%M:%f', 'now', '-{backdating} seconds') || '000' AND {now}
 """,
-    give_head_start="""
+    backdate="""
 UPDATE {outbox} AS o
-SET due_at = strftime('%Y-%m-%d %H:%M:%f', o.due_at, '-{head_start} seconds') || '000'
+SET due_at = strftime('%Y-%m-%d %H:%M:%f', o.due_at, '-{backdating} seconds') || '000'
 WHERE o.id IN ({ids})
 """,
     mark_sent="""
@@ -371,11 +371,11 @@ class SqliteDialect:
     _park_successors: Sql
 
     @classmethod
-    def for_table(cls, table: sa.Table, dialect: sa.Dialect, head_start: int = 0) -> Self:
+    def for_table(cls, table: sa.Table, dialect: sa.Dialect, backdating: int = 0) -> Self:
         """Build the statements for a table."""
         # RETURNING cannot use the table alias.
         returned = {"returned_columns": ", ".join(CLAIMED_COLUMNS)}
-        names = FRAGMENTS | returned | names_of(table, dialect, head_start)
+        names = FRAGMENTS | returned | names_of(table, dialect, backdating)
         return cls(
             statements=render_all(STATEMENTS, names),
             insert=render(_INSERT, names),
@@ -388,9 +388,9 @@ class SqliteDialect:
         connection: sa.Connection,
         rows: Sequence[dict[str, Any]],
         reservation: Reservation | None,
-        head_start: int = 0,
+        backdating: int = 0,
     ) -> dict[str, Inserted]:
-        parameters = insert_parameters(rows, reservation) | {"head_start": head_start}
+        parameters = insert_parameters(rows, reservation) | {"head_start": backdating}
         inserted = self._insert.execute(connection, parameters)
         # SQLite 3.40 evaluates RETURNING claim_token IS NOT NULL to 1 for a selected NULL.
         return {

@@ -22,7 +22,7 @@ from pragmatic_ddd.application.diagnosis import (
 from pragmatic_ddd.application.inputs.arguments import of_type, safe_repr
 from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.application.outbox import OutboxRelayConfig
-from pragmatic_ddd.application.outbox.sending.timeouts import with_limits
+from pragmatic_ddd.application.outbox.sending.store_calls import with_limits
 from pragmatic_ddd.errors import OutboxSchemaError, OutboxStoreError
 from pragmatic_ddd.ports import OutboxMode, PublishPath
 from pragmatic_ddd_sqlalchemy.backends.interfaces.doctor import LONG_TRANSACTION, IDatabaseChecks
@@ -105,9 +105,9 @@ class CheckResult:
     @property
     def status(self) -> str:
         """``error`` or ``warning`` for its most serious finding, else ``skipped`` or ``ok``."""
-        severities = {one.severity for one in self.findings}
+        severities = {finding.severity for finding in self.findings}
         fallback = "ok" if self.skip_reason is None else "skipped"
-        return next((one.value for one in Severity if one in severities), fallback)
+        return next((severity.value for severity in Severity if severity in severities), fallback)
 
 
 @attrs.define(eq=False)
@@ -301,7 +301,7 @@ class DatabaseChecks:
                 problems = self.read(server_checks.row_security_problems, table)
             if table in self.optional_tables and (feature := _NEEDED_WITH.get(table.name)):
                 condition = f", which an application with {feature} needs"
-                problems = [warning(one.problem + condition, one.fix) for one in problems]
+                problems = [warning(found.problem + condition, found.fix) for found in problems]
             yield from problems
         if skipped is not None:
             raise skipped
@@ -312,10 +312,10 @@ class DatabaseChecks:
         if kind == OUTBOX_DDL:
             is_relay = "relay" in self.roles
             # A relay inserts the events of timers, and the confirmation inserts resent rows again.
-            fires = any(one.info.get(DDL) == DURABLE_DDL for one in self.tables)
+            fires = any(table.info.get(DDL) == DURABLE_DDL for table in self.tables)
             inserts = is_writer or (is_relay and (fires or self.store.mode is not OutboxMode.RELAY))
             is_needed = (True, inserts, is_relay or "write" in self.roles, is_relay)
-            return [one for one, needed in zip(_PRIVILEGES, is_needed, strict=True) if needed]
+            return [name for name, needed in zip(_PRIVILEGES, is_needed, strict=True) if needed]
         if kind == DURABLE_DDL:  # only an operator deletes subscriptions
             deletes = "consume" in self.roles and table.name != "durable_subscription"
             return _PRIVILEGES if deletes or table.name in _NEEDED_WITH else _PRIVILEGES[:-1]
@@ -372,7 +372,7 @@ class DatabaseChecks:
         table, overdue = self.store.table, self._overdue_after
         if self.store.mode is not OutboxMode.RELAY:
             found = self.read(row_checks.unclaimed_rows, table, _LONGEST_CDC_LAG, _LONGEST_CDC_LAG)
-            return [warning(f"nothing confirms events: {one}", _CHECK_CONNECTOR) for one in found]
+            return [warning(f"nothing confirms events: {text}", _CHECK_CONNECTOR) for text in found]
         if found := self.read(row_checks.unclaimed_rows, table, overdue, overdue):
             return [Problem(f"no relay is at work: {found[0]}", _START_RELAY)]
         poll = _ASSUMED_POLL_INTERVAL if self.config is None else self.config.poll_interval

@@ -29,7 +29,7 @@ def unclaimed_rows(
     sql, row = FilterSql(table, connection.dialect), table.c
     now = database_time(connection, table)
     cutoff = sql.stored(now - due_for)
-    # A head start puts the due time before the row's creation.
+    # The due time of a small commit is backdated to before the row's creation.
     due_since = sa.case((row.due_at < row.created_at, row.created_at), else_=row.due_at)
     is_overdue = sa.and_(row.status != OutboxStatus.FAILED.value, due_since <= cutoff)
     aggregates = (

@@ -49,9 +49,9 @@ def index_problems(table: sa.Table, connection: sa.Connection) -> Iterator[Probl
     if table.info.get(DDL) == OUTBOX_DDL:
         return
     live = sa.inspect(connection).get_indexes(table.name, schema_of(table, connection))
-    for index in sorted(table.indexes, key=lambda one: str(one.name)):
+    for index in sorted(table.indexes, key=lambda index: str(index.name)):
         columns = index.columns.keys()
-        if not any(one["column_names"][: len(columns)] == columns for one in live):
+        if not any(reflected["column_names"][: len(columns)] == columns for reflected in live):
             yield warning(
                 f"table {name} has no index on ({', '.join(columns)}), so queries scan it",
                 f"CREATE INDEX {index.name} ON {name} ({', '.join(columns)})",
@@ -194,7 +194,7 @@ def _generates_ids(table: sa.Table) -> bool:
 
 
 def _lacks_privilege(table: sa.Table, privilege: str, connection: sa.Connection) -> bool:
-    columns = [quoted(one.name, connection) for one in table.c if one.identity is None]
+    columns = [quoted(column.name, connection) for column in table.c if column.identity is None]
     fragments = {
         "columns": ", ".join(columns),
         "nulls": ", ".join(["NULL"] * len(columns)),

@@ -14,8 +14,8 @@ from pragmatic_ddd_sqlalchemy.session.consistency.root_locks import (
 from pragmatic_ddd_sqlalchemy.session.consistency.versioning import touch, version_key
 from pragmatic_ddd_sqlalchemy.session.state.aliases import State
 from pragmatic_ddd_sqlalchemy.session.state.phase import CommitPhase
-from pragmatic_ddd_sqlalchemy.session.state.pins import Pin
 from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack
+from pragmatic_ddd_sqlalchemy.session.state.tracked import TrackedAggregate
 from pragmatic_ddd_sqlalchemy.session.structure.children import has_changed_column
 from pragmatic_ddd_sqlalchemy.session.tracking.work import TrackedSession
 
@@ -32,7 +32,9 @@ def flag_changes_in_place(session: TrackedSession, stack: FrameStack) -> None:
         )
 
 
-def flush_until_stable(session: TrackedSession, stack: FrameStack) -> list[tuple[State, Pin]]:
+def flush_until_stable(
+    session: TrackedSession, stack: FrameStack
+) -> list[tuple[State, TrackedAggregate]]:
     """Flush and build deferred events until no new events or changes appear.
 
     Each round also checks the lists of children, and rereads what invariants will see.
@@ -54,15 +56,15 @@ def flush_until_stable(session: TrackedSession, stack: FrameStack) -> list[tuple
         has_moved = ownership is not None and ownership.decide()
         load_changed_roots(session, stack)
         if not rounds:
-            for pin in stack.pins.values():
-                pin.begin()
-        pins = list(stack.pins_with_events())
-        built = [pin.build() for _, pin in pins]
+            for tracked in stack.tracked.values():
+                tracked.begin()
+        with_events = list(stack.tracked_with_events())
+        built = [tracked.build() for _, tracked in with_events]
         # A second flush picks up changes that listeners made during the first.
         is_stable = not (has_moved or any(built) or changes.to_write)
         is_flushed = is_stable and (rounds or not (stack.unwritten or session.dirty))
         if is_flushed and (not changes.to_check or prepare_check(session, stack, resynced)):
-            return pins
+            return with_events
     raise UnitOfWorkError(
         "deferred events or flush listeners are still raising new events after "
         f"{_MAX_ROUNDS} rounds: check for a cycle"
@@ -75,15 +77,17 @@ def touch_unwritten(session: Session, stack: FrameStack) -> None:
     Aggregates with a changed column are left to the flush. If a listener reverts that change, the
     aggregate stays unwritten and is touched before the next flush.
     """
-    pins = stack.unwritten.items()
+    unwritten = stack.unwritten.items()
     unchanged = [
-        (state, pin) for state, pin in pins if pin.event_count and not has_changed_column(state)
+        (state, tracked)
+        for state, tracked in unwritten
+        if tracked.event_count and not has_changed_column(state)
     ]
     if not unchanged:
         return
     deleted = session.deleted
     with session.no_autoflush:  # this runs inside a flush and may load a version
-        for state, pin in unchanged:
-            is_kept = state.persistent and pin.aggregate not in deleted
+        for state, tracked in unchanged:
+            is_kept = state.persistent and tracked.aggregate not in deleted
             if is_kept and version_key(state.mapper) is not None:
-                touch(pin.aggregate)
+                touch(tracked.aggregate)

@@ -3,7 +3,7 @@
 Each step of a session triggers one action::
 
     load, add                     observe the aggregate
-    it collects an event          pin it to the transaction
+    it collects an event          track it in the transaction
     before_flush                  repair lists, find changed roots, call their hooks, force writes
     before_commit                 ``OutboxWriter.write``: flush, check, and insert the outbox rows
     after_commit                  remove stored events from the aggregates (no SQL allowed)

@@ -21,8 +21,8 @@ from pragmatic_ddd_sqlalchemy.session.commit.timers import (
 )
 from pragmatic_ddd_sqlalchemy.session.consistency.versioning import version_of
 from pragmatic_ddd_sqlalchemy.session.state.aliases import State
-from pragmatic_ddd_sqlalchemy.session.state.pins import Pin
 from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack
+from pragmatic_ddd_sqlalchemy.session.state.tracked import TrackedAggregate
 from pragmatic_ddd_sqlalchemy.session.state.unmapped import UnmappedAggregate
 from pragmatic_ddd_sqlalchemy.session.structure.keys import omitted_key_columns
 from pragmatic_ddd_sqlalchemy.session.structure.mapping_problems import mapping_problems
@@ -46,16 +46,16 @@ class MessageBuilder:
     _misuse: MisuseLog = attrs.field(factory=_misuse.scoped, init=False, repr=False)
 
     def build(
-        self, session: Session, stack: FrameStack, pins: list[tuple[State, Pin]]
+        self, session: Session, stack: FrameStack, with_events: list[tuple[State, TrackedAggregate]]
     ) -> tuple[list[OutboxMessage], list[TimerChange]]:
         """Return the messages and timers of mapped aggregates, unmapped ones and recorders."""
-        messages = self._messages(stack, pins)
+        messages = self._messages(stack, with_events)
         frame = stack.top
         changes: list[TimerChange] = []
         if DeletedOwners in frame.parts:
             changes += changes_of_deleted(session, frame.parts[DeletedOwners].removals)
-        if len(messages) < sum(len(pin.built) for _, pin in pins):
-            changes += requested_changes(pins, self.encoding)
+        if len(messages) < sum(len(tracked.built) for _, tracked in with_events):
+            changes += requested_changes(with_events, self.encoding)
         if stack.unmapped is not None:
             for entry in stack.unmapped.build(has_connected=bool(stack.shares)):
                 messages += self._unmapped_messages(entry)
@@ -68,17 +68,17 @@ class MessageBuilder:
         return messages, changes
 
     def _messages(
-        self, stack: FrameStack, pins: Iterable[tuple[State, Pin]]
+        self, stack: FrameStack, with_events: Iterable[tuple[State, TrackedAggregate]]
     ) -> list[OutboxMessage]:
         """Encode the events with their sequence position: the written version and an index."""
         changes: dict[tuple[object, str, int], tuple[AggregateRoot, list[DomainEvent]]] = {}
-        for state, pin in pins:
-            aggregate = pin.aggregate
-            if not (events := [item for item in pin.built if isinstance(item, DomainEvent)]):
+        for state, tracked in with_events:
+            aggregate = tracked.aggregate
+            if not (events := [item for item in tracked.built if isinstance(item, DomainEvent)]):
                 continue
             write = stack.write_of(state)
             # Recorded events of an instance that left without a write have no version of their own.
-            is_recorded_only = write is None and pin.left_with and not pin.committed_count
+            is_recorded_only = write is None and tracked.left_with and not tracked.committed_count
             version = 0 if is_recorded_only else version_of(aggregate, state, write)
             self._check_mapping(state)
             _check_id_unchanged(aggregate, state, events)

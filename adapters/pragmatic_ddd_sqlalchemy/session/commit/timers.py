@@ -17,7 +17,7 @@ from pragmatic_ddd.errors import ForeignEventError
 from pragmatic_ddd.ports.timers import SagaStatus, TimerChange, TimerKind
 from pragmatic_ddd_sqlalchemy.backends.selection import transactions_of
 from pragmatic_ddd_sqlalchemy.session.state.aliases import State
-from pragmatic_ddd_sqlalchemy.session.state.pins import Pin
+from pragmatic_ddd_sqlalchemy.session.state.tracked import TrackedAggregate
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
 
 
@@ -65,12 +65,12 @@ def changes_of_deleted(
 
 
 def requested_changes(
-    pins: Iterable[tuple[State, Pin]], encoding: EventEncoding
+    with_events: Iterable[tuple[State, TrackedAggregate]], encoding: EventEncoding
 ) -> Iterator[TimerChange]:
     """Yield the changes that the aggregates have requested, unless they were then deleted."""
-    for state, pin in pins:
+    for state, tracked in with_events:
         if not state.was_deleted:
-            yield from timer_changes(pin.aggregate, pin.built, encoding)
+            yield from timer_changes(tracked.aggregate, tracked.built, encoding)
 
 
 def timer_changes(

@@ -155,11 +155,11 @@ class OutboxWriter:
                 "be stored twice: roll back and repeat the transaction"
             )
         flag_changes_in_place(session, stack)
-        stack.status.has_unstored |= bool(stack.pins)
+        stack.status.has_unstored |= bool(stack.tracked)
         # In a plain session, the flush would free these before their values are compared.
         written = None if session.outbox_work.protection.is_on else session.dirty
         try:
-            pins = flush_until_stable(session, stack)
+            with_events = flush_until_stable(session, stack)
 
             # Every aggregate now has the state that is stored. Checks of that state belong here.
             stack.check_rules()
@@ -169,12 +169,12 @@ class OutboxWriter:
                 warn_of_untracked_changes(session, written, is_first_commit=is_first)
 
             load_returned(session, stack)
-            messages, changes = self._builder.build(session, stack, pins)
+            messages, changes = self._builder.build(session, stack, with_events)
 
             # No event or timer is written yet. Checks of the messages belong here.
             event_types = self._check_jobs(messages, changes)
 
-            states = [state for state, _ in pins]
+            states = [state for state, _ in with_events]
             if changes:
                 self._write_timers(session, stack, changes, states)
             if messages:
@@ -227,8 +227,12 @@ class OutboxWriter:
                 not run.
         """
         outbox = stack.parts[OutboxConnection]
-        pins = stack.unwritten.items()
-        states = [state for state, pin in pins if pin.event_count and state not in outbox.checked]
+        unwritten = stack.unwritten.items()
+        states = [
+            state
+            for state, tracked in unwritten
+            if tracked.event_count and state not in outbox.checked
+        ]
         if states:
             self._connect(session, stack, states)
         if stack.phase is not CommitPhase.FLUSHING:  # the commit does this before its flush

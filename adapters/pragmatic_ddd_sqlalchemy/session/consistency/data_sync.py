@@ -85,18 +85,19 @@ def sync_before_flush(session: OutboxSession, found: ChangedRoots) -> None:
     deleted = session.deleted
     stack = work.stack or FrameStack()
     written = [*session.new, *deleted, *_updated(session, stack, found)]
-    for state, one in {instance_state(one): one for one in written if has_hook(one)}.items():
+    with_hook = {instance_state(instance): instance for instance in written if has_hook(instance)}
+    for state, aggregate in with_hook.items():
         if state in calls.synced:
             calls.synced.remove(state)
-        elif one in deleted:
-            with _without_new_children(session, one):
-                _call(work, one)
+        elif aggregate in deleted:
+            with _without_new_children(session, aggregate):
+                _call(work, aggregate)
         elif work.protection.has_handler and _has_only_session_changes_to_children(
-            calls, state, one
+            calls, state, aggregate
         ):
-            _call_without_events(work, one)
-        elif one in session:
-            _call(work, one)
+            _call_without_events(work, aggregate)
+        elif aggregate in session:
+            _call(work, aggregate)
     calls.touched_for_children.clear()
 
 
@@ -111,18 +112,18 @@ def drop_hook_events(work: SessionWork, aggregate: AggregateRoot) -> None:
 
 def _updated(session: OutboxSession, stack: FrameStack, found: ChangedRoots) -> Iterator[object]:
     """Yield the stored aggregates that need their hook in this flush, some more than once."""
-    for one in session.dirty:
-        if has_hook(one) and is_due(state := instance_state(one)):
+    for instance in session.dirty:
+        if has_hook(instance) and is_due(state := instance_state(instance)):
             if state in stack.top.parts[RootChanges].to_write and stack.write_of(state) is None:
-                touch(one)  # a write at the commit would call the hook again
-            yield one
-    for state, pin in stack.unwritten.items():
-        if pin.event_count and version_key(state.mapper) is not None:
-            yield pin.aggregate
+                touch(instance)  # a write at the commit would call the hook again
+            yield instance
+    for state, tracked in stack.unwritten.items():
+        if tracked.event_count and version_key(state.mapper) is not None:
+            yield tracked.aggregate
     for state, root in found.roots.items():
         is_written_later = version_key(state.mapper) is not None and not stack.write_of(state)
         is_locked = session.outbox_work.protection.is_on or has_invariants(root)
-        if not is_written_later and (is_locked or state in stack.pins):
+        if not is_written_later and (is_locked or state in stack.tracked):
             yield root
 
 
@@ -177,14 +178,16 @@ def _pending_children(aggregate: AggregateRoot) -> dict[State, object]:
     related = root.mapper.cascade_iterator(
         "save-update", root, halt_on=lambda state: issubclass(state.class_, AggregateRoot)
     )
-    return {state: one for one, _, state, _ in related if state.pending}
+    return {state: child for child, _, state, _ in related if state.pending}
 
 
 def is_due(state: State) -> bool:
     """Return whether a dirty aggregate needs its hook in this flush."""
     if not state.committed_state or has_changed_column(state):  # flag_dirty() marks no attribute
         return True
-    return any(one.key in state.committed_state for one in state.mapper.relationships)
+    return any(
+        relationship.key in state.committed_state for relationship in state.mapper.relationships
+    )
 
 
 def _has_unmapped_attributes(state: State) -> bool:

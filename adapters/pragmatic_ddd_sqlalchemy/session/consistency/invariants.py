@@ -157,8 +157,8 @@ def _note_unflushed(session: OutboxSession, stack: FrameStack) -> None:
         if has_changed_column(instance_state(root)):
             found.add(root)
     for state, mark in stack.top.marks.items():
-        if stack.pins[state].event_count > mark:
-            found.add(stack.pins[state].aggregate)
+        if stack.tracked[state].event_count > mark:
+            found.add(stack.tracked[state].aggregate)
     note_changed_roots(stack, found.under_invariants())
 
 

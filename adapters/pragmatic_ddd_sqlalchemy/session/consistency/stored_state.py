@@ -130,29 +130,34 @@ def _load(connection: sa.Connection, state: State) -> AggregateRoot | None:
         queue: list[object] = [] if root is None else [root]
         seen: set[State] = set()
         while queue:
-            one = attributes.instance_state(queue.pop())
-            if one not in seen:
-                seen.add(one)
-                queue.extend(_load_content(session, one))
+            member_state = attributes.instance_state(queue.pop())
+            if member_state not in seen:
+                seen.add(member_state)
+                queue.extend(_load_content(session, member_state))
         return root
 
 
 def _content(mapper: Mapper[Any]) -> list[Relationship]:
     """Return the relationships to children and links that can be loaded."""
     content = filter(is_content, mapper.relationships)
-    return [one for one in content if one.lazy not in {"write_only", "dynamic"}]
+    return [
+        relationship
+        for relationship in content
+        if relationship.lazy not in {"write_only", "dynamic"}
+    ]
 
 
 def _eager_options(mapper: Mapper[Any], seen: set[Relationship]) -> list[Any]:
     """Return loader options that need one query for each relationship, not for each child."""
     # Any: SQLAlchemy has no public name for the type of a loader option.
     options = [undefer("*")]
-    for one in _content(mapper):
-        if one not in seen:
-            seen.add(one)
-            is_plain_child = holds_children(one) and one.entity is one.mapper  # not an alias
-            nested = _eager_options(one.mapper, seen) if is_plain_child else ()
-            options.append(selectinload(getattr(mapper.class_, one.key)).options(*nested))
+    for relationship in _content(mapper):
+        if relationship not in seen:
+            seen.add(relationship)
+            is_alias = relationship.entity is not relationship.mapper
+            is_plain_child = holds_children(relationship) and not is_alias
+            nested = _eager_options(relationship.mapper, seen) if is_plain_child else ()
+            options.append(selectinload(getattr(mapper.class_, relationship.key)).options(*nested))
     return options
 
 
@@ -160,11 +165,12 @@ def _load_content(session: Session, state: State) -> Iterator[object]:
     """Load what the eager options miss in subclasses and cycles, and yield the children."""
     content = _content(state.mapper)
     instance = state.obj()
-    names = [one.key for one in (*state.mapper.column_attrs, *content) if one.key in state.unloaded]
+    properties = (*state.mapper.column_attrs, *content)
+    names = [mapped.key for mapped in properties if mapped.key in state.unloaded]
     if names:
         session.refresh(instance, names)  # unlike attribute access, this overrides lazy="raise"
-    for one in filter(holds_children, content):
-        children = attributes.get_history(instance, one.key).sum()
+    for relationship in filter(holds_children, content):
+        children = attributes.get_history(instance, relationship.key).sum()
         yield from (child for child in children if child is not None)
 
 

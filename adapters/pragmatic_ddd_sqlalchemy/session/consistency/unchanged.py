@@ -17,7 +17,7 @@ def detach_unchanged(session: OutboxSession) -> None:
     if stack is None or not session.is_active:
         return
     session.outbox_work.mutations.before_discarding()  # flags the changes made in place
-    if not (stack.has_flushed or stack.pins or session.new or session.dirty or session.deleted):
+    if not (stack.has_flushed or stack.tracked or session.new or session.dirty or session.deleted):
         for root in _roots(session):
             instance_state(root).info[WAS_ONLY_READ] = True
         session.expunge_all()
@@ -43,7 +43,7 @@ def _roots(session: OutboxSession) -> list[AggregateRoot]:
 
 def _changed_objects(session: OutboxSession, stack: FrameStack) -> set[State]:
     """Return the objects with unflushed changes or events, and the parents of flushed changes."""
-    changed: set[State] = set(stack.pins)
+    changed: set[State] = set(stack.tracked)
     changed.update(map(instance_state, [*session.new, *session.dirty, *session.deleted]))
     for frame in stack.frames:
         roots = frame.parts[RootChanges]

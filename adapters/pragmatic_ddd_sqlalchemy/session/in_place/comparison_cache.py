@@ -1,7 +1,7 @@
 """Makes it cheap to compare many unchanged objects with their snapshots at every flush.
 
-Most of a comparison's time is overhead for each value. So the values of a batch of objects are
-pickled together. If that pickle and the snapshots are the same as when the batch was last found
+Most of a comparison's time is overhead for each value. So the values of a group of objects are
+pickled together. If that pickle and the snapshots are the same as when the group was last found
 unchanged, it is still unchanged.
 """
 
@@ -18,10 +18,10 @@ from pragmatic_ddd_sqlalchemy.session.in_place.snapshots import (
 )
 from pragmatic_ddd_sqlalchemy.session.state.aliases import State
 
-_BATCH_SIZE = 32
+_GROUP_SIZE = 32
 
 
-class _Batch:
+class _ComparisonGroup:
     """Some objects, with one entry in each list for each of their mutable attributes."""
 
     def __init__(self, states: list[State]) -> None:
@@ -53,24 +53,24 @@ class _Batch:
 
 @attrs.define(eq=False)
 class ComparisonCache:
-    """The batches of one session. They refer to the objects' values until ``clear`` is called."""
+    """The groups of one session. They refer to the objects' values until ``clear`` is called."""
 
-    _batches: dict[int, _Batch] = attrs.field(factory=dict)
+    _groups: dict[int, _ComparisonGroup] = attrs.field(factory=dict)
 
     def candidates(self, states: list[State]) -> Sequence[State]:
         """Leave out objects that are known to be unchanged."""
-        end = len(states) - len(states) % _BATCH_SIZE
+        end = len(states) - len(states) % _GROUP_SIZE
         found = []
-        for start in range(0, end, _BATCH_SIZE):
-            members = states[start : start + _BATCH_SIZE]
-            batch = self._batches.get(start)
-            if batch is None or batch.states != members:
-                batch = _Batch(members)
-                self._batches[start] = batch
-            if not batch.is_unchanged():
+        for start in range(0, end, _GROUP_SIZE):
+            members = states[start : start + _GROUP_SIZE]
+            group = self._groups.get(start)
+            if group is None or group.states != members:
+                group = _ComparisonGroup(members)
+                self._groups[start] = group
+            if not group.is_unchanged():
                 found += members
         return found + states[end:]
 
     def clear(self) -> None:
         """Release the values."""
-        self._batches.clear()
+        self._groups.clear()

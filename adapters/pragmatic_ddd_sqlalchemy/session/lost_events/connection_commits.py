@@ -205,8 +205,8 @@ def _check_commit_statement(context: ExecutionContext) -> None:
     for participant in connection.info.get(_PARTICIPANTS_KEY, ()):
         stack = participant.stack()
         if stack is not None and not participant.is_over and participant.has_unstored_events:
-            pins = stack.pins_with_events()
-            written = [pin.aggregate for state, pin in pins if stack.write_of(state)]
+            with_events = stack.tracked_with_events()
+            written = [tracked.aggregate for state, tracked in with_events if stack.write_of(state)]
             written += [entry.aggregate for entry in stack.unmapped or ()]
             report_unstored(
                 [aggregate for aggregate in written if aggregate.triggered_events],

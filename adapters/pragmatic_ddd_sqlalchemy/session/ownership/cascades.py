@@ -14,7 +14,7 @@ from sqlalchemy.orm import (
 )
 from sqlalchemy.orm.attributes import instance_state
 
-from pragmatic_ddd_sqlalchemy.session.ownership.rows.allowance import MAX_ROWS
+from pragmatic_ddd_sqlalchemy.session.ownership.rows.limits import MAX_ROWS
 from pragmatic_ddd_sqlalchemy.session.state.aliases import State
 from pragmatic_ddd_sqlalchemy.session.structure.children import (
     Relationship,
@@ -43,7 +43,7 @@ def owned_children(session: Session, root: State) -> dict[State, object]:
 
 
 def has_dynamic_list(parent: Mapper[Any]) -> bool:
-    """Return whether a cascade reads a list that includes unflushed departures: a dynamic one."""
+    """Return whether a cascade reads a list that includes unflushed removals: a dynamic one."""
     return any(
         relationship.lazy == "dynamic"
         and relationship.cascade.delete

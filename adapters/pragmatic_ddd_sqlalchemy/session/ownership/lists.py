@@ -7,7 +7,7 @@ import attrs
 from sqlalchemy.orm import LoaderCallableStatus, Mapper, PassiveFlag, Session, attributes
 from sqlalchemy.orm.attributes import instance_state
 
-from pragmatic_ddd_sqlalchemy.session.ownership.listings import (
+from pragmatic_ddd_sqlalchemy.session.ownership.parents import (
     Link,
     is_shallow_copy,
 )

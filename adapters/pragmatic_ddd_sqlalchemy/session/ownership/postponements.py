@@ -5,8 +5,8 @@ An orphan is postponed for one of two reasons:
 - The database *requires* it: another row refers to it. It waits for an explicit flush, or for a
   query that would find it after that reference is gone.
 - The query only loads another possible parent, so it cannot find the orphan. SQLAlchemy would have
-  deleted it, so it is *overdue*: its deletion precedes every other query, and every write that may
-  need its unique key or read its row.
+  deleted it, so this is a *deferred delete*: it precedes every other query, and every write that
+  may need the orphan's unique key or read its row.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -18,7 +18,7 @@ from sqlalchemy.orm import Mapper, ORMExecuteState, Session, attributes
 from sqlalchemy.orm.attributes import instance_state
 
 from pragmatic_ddd_sqlalchemy.session.ownership.cascades import changes_references
-from pragmatic_ddd_sqlalchemy.session.ownership.listings import Link
+from pragmatic_ddd_sqlalchemy.session.ownership.parents import Link
 from pragmatic_ddd_sqlalchemy.session.ownership.query_filter import may_read
 from pragmatic_ddd_sqlalchemy.session.ownership.replacements import (
     find_replacements,
@@ -42,20 +42,20 @@ class Postponements:
     Attributes:
         session: The session.
         orphans: All of them, each under the link that it has lost.
-        overdue: The overdue ones, with their identities.
-        overdue_parts: At least those, and what will be deleted with them.
+        deferred_deletes: Those whose delete is deferred, with their identities.
+        deferred_parts: At least those, and what will be deleted with them.
         loading: The classes of which the running query only loads one aggregate, or a part of one.
         may_be_released: Whether a write may have removed a reference that has required an orphan.
     """
 
     session: Session
     orphans: dict[Link, object] = attrs.field(factory=dict)
-    overdue: dict[State, Identity] = attrs.field(factory=dict)
-    overdue_parts: set[State] = attrs.field(factory=set)
+    deferred_deletes: dict[State, Identity] = attrs.field(factory=dict)
+    deferred_parts: set[State] = attrs.field(factory=set)
     loading: Roots | None = None
     may_be_released: bool = False
     _is_queried: bool = False  # whether the latest statement reads an orphan's table
-    _harmless_load: Roots | None = None  # the one that cannot find the overdue orphans
+    _harmless_load: Roots | None = None  # the load that the deferred deletes cannot affect
     _former_parents: set[State] = attrs.field(factory=set)
 
     def begin_flush(self, *, is_autoflush: bool) -> None:
@@ -65,14 +65,14 @@ class Postponements:
             for orphan in self.orphans.values():
                 attributes.flag_dirty(orphan)
             return
-        if self.overdue and self._are_due():
+        if self.deferred_deletes and self._are_due():
             self._make_due()
         self.may_be_released |= bool(self.session.deleted) or changes_references(self.session, ())
         # Checking after each write would take quadratic time in a loop over the orphans.
         if self.may_be_released and self._is_queried:
             self.may_be_released = False
             for (state, _), orphan in self.orphans.items():
-                if state not in self.overdue:
+                if state not in self.deferred_deletes:
                     attributes.flag_dirty(orphan)
 
     def note_statement(self, statement: ORMExecuteState) -> None:
@@ -83,7 +83,7 @@ class Postponements:
     def can_wait(
         self, orphans: Mapping[State, Sequence[ListOfParent]], receivers: Collection[State]
     ) -> bool:
-        """Return whether the running autoflush can leave new orphans and the overdue ones in place.
+        """Return whether the running autoflush can defer the deletes of new and earlier orphans.
 
         Args:
             orphans: The new orphans, with their former lists. One without any cannot wait.
@@ -91,7 +91,7 @@ class Postponements:
         """
         if self.loading is None or self.session.deleted or not all(orphans.values()):
             return False
-        if self.overdue and self._are_due():
+        if self.deferred_deletes and self._are_due():
             return False
         lists = [former for former_lists in orphans.values() for former in former_lists]
         for parent, relationship in lists:
@@ -108,24 +108,24 @@ class Postponements:
             and not find_replacements(parts, with_new_unique_values(self.session))
         )
 
-    def add_overdue(self, orphans: Mapping[State, Sequence[ListOfParent]]) -> None:
+    def defer_deletes(self, orphans: Mapping[State, Sequence[ListOfParent]]) -> None:
         """Record orphans for which ``can_wait`` is true."""
         self._harmless_load = self.loading
         for orphan, lists in orphans.items():
-            self.overdue[orphan] = cast("Identity", orphan.key)
-            self.overdue_parts.update(with_cascade(orphan))
+            self.deferred_deletes[orphan] = cast("Identity", orphan.key)
+            self.deferred_parts.update(with_cascade(orphan))
             self._former_parents.update(parent for parent, _ in lists)
 
-    def discard_overdue(self, state: State) -> None:
+    def discard_deferred(self, state: State) -> None:
         """Let an orphan wait until no row requires it."""
-        self.overdue.pop(state, None)
-        if not self.overdue:
-            self.overdue_parts.clear()
+        self.deferred_deletes.pop(state, None)
+        if not self.deferred_deletes:
+            self.deferred_parts.clear()
             self._former_parents.clear()
 
     def forget(self, state: State) -> None:
         """Record that a child has a parent again, or has been deleted."""
-        self.discard_overdue(state)
+        self.discard_deferred(state)
         for link in parent_links(state.mapper):
             self.orphans.pop((state, link.relationship), None)
 
@@ -144,8 +144,8 @@ class Postponements:
     def clear(self) -> None:
         """Forget the orphans, after the rollback of a savepoint."""
         self.orphans.clear()
-        self.overdue.clear()
-        self.overdue_parts.clear()
+        self.deferred_deletes.clear()
+        self.deferred_parts.clear()
         self._former_parents.clear()
 
     def _are_due(self) -> bool:
@@ -153,7 +153,7 @@ class Postponements:
         return not is_harmless or bool(self.session.deleted) or self.must_precede_writes()
 
     def _make_due(self) -> None:
-        for state, (cls, key, token) in list(self.overdue.items()):
+        for state, (cls, key, token) in list(self.deferred_deletes.items()):
             if state.persistent:
                 attributes.flag_dirty(state.obj())
                 continue
@@ -162,7 +162,7 @@ class Postponements:
             stored = self.session.get(cls, key, identity_token=token)
             if stored is not None:
                 self.session.delete(stored)
-                self.overdue[instance_state(stored)] = cls, key, token
+                self.deferred_deletes[instance_state(stored)] = cls, key, token
 
 
 def _has_assigned_sql(state: State) -> bool:

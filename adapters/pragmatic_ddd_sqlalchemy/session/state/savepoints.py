@@ -27,7 +27,7 @@ from pragmatic_ddd_sqlalchemy.session.state.aliases import State
 from pragmatic_ddd_sqlalchemy.session.state.frames import Frame, Write
 from pragmatic_ddd_sqlalchemy.session.state.parts import Parts
 from pragmatic_ddd_sqlalchemy.session.state.phase import CommitPhase
-from pragmatic_ddd_sqlalchemy.session.state.pins import Pin
+from pragmatic_ddd_sqlalchemy.session.state.tracked import TrackedAggregate
 from pragmatic_ddd_sqlalchemy.session.state.unmapped import UnmappedAggregates
 
 Operations = Sequence[tuple[AggregateRoot, list[str]]]  # aggregates, and their operations' codes
@@ -69,10 +69,10 @@ class FrameStack:
 
     Attributes:
         frames: The frames, outermost first.
-        pins: Aggregates that have collected events, operations or broken rules.
+        tracked: Mapped aggregates that have collected events, operations or broken rules.
         unmapped: The aggregates that hand-written repositories store, if there are any.
-        unwritten: Pinned aggregates that still need a versioned write.
-        unflushed: The pins that have collected events since the last flush.
+        unwritten: Tracked aggregates that still need a versioned write.
+        unflushed: Tracked aggregates that have collected events since the last flush.
         annotated: The aggregates that may have operations or broken rules. A joined command visits
             only these, and not those of all earlier commands.
         phase: How far the outermost commit has come.
@@ -88,9 +88,9 @@ class FrameStack:
     """
 
     frames: list[Frame] = attrs.field(factory=list)
-    pins: dict[State, Pin] = attrs.field(factory=dict)
-    unwritten: dict[State, Pin] = attrs.field(factory=dict)
-    unflushed: set[Pin] = attrs.field(factory=set)
+    tracked: dict[State, TrackedAggregate] = attrs.field(factory=dict)
+    unwritten: dict[State, TrackedAggregate] = attrs.field(factory=dict)
+    unflushed: set[TrackedAggregate] = attrs.field(factory=set)
     annotated: set[State] = attrs.field(factory=set)
     unmapped: UnmappedAggregates | None = None
     phase: CommitPhase = CommitPhase.OPEN
@@ -117,7 +117,9 @@ class FrameStack:
                 return True
         if self.unmapped is not None and self.unmapped.has_events:
             return True
-        return any(pin.event_count and self.write_of(state) for state, pin in self.pins.items())
+        return any(
+            tracked.event_count and self.write_of(state) for state, tracked in self.tracked.items()
+        )
 
     @property
     def has_events(self) -> bool:
@@ -125,15 +127,15 @@ class FrameStack:
         if self.unmapped is not None and self.unmapped.has_events:
             return True
         has_records = any(frame.records for frame in self.frames)
-        return has_records or any(pin.event_count for pin in self.pins.values())
+        return has_records or any(tracked.event_count for tracked in self.tracked.values())
 
     @property
     def aggregates(self) -> list[AggregateRoot]:
-        """The pinned aggregates and the unmapped ones."""
-        pinned = [pin.aggregate for pin in self.pins.values()]
+        """The tracked aggregates, both mapped and unmapped."""
+        mapped = [tracked.aggregate for tracked in self.tracked.values()]
         if self.unmapped is None:
-            return pinned
-        return pinned + [entry.aggregate for entry in self.unmapped]
+            return mapped
+        return mapped + [entry.aggregate for entry in self.unmapped]
 
     @property
     def top(self) -> Frame:
@@ -157,25 +159,25 @@ class FrameStack:
             self._undo(frame)
             self.commits_begun = [n for n in self.commits_begun if n <= len(self.frames)]
 
-    def pin(self, aggregate: AggregateRoot, *, mark: int) -> None:
+    def track(self, aggregate: AggregateRoot, *, mark: int) -> None:
         """Keep an aggregate until the transaction ends. A rollback keeps ``mark`` events."""
         state = instance_state(aggregate)
-        pin = self.pins.get(state)
-        if pin is None:
-            pin = self.pins[state] = Pin(aggregate)
+        tracked = self.tracked.get(state)
+        if tracked is None:
+            tracked = self.tracked[state] = TrackedAggregate(aggregate)
             withhold_from_copies(
                 aggregate, functools.partial(_count_to_store, ref(self), ref(state))
             )
-        pin.left_with = None
-        self.unflushed.add(pin)
+        tracked.left_with = None
+        self.unflushed.add(tracked)
         self.annotated.add(state)
         self.frames[-1].marks.setdefault(state, mark)
         if self.write_of(state) is None:
-            self.unwritten[state] = pin
+            self.unwritten[state] = tracked
 
-    def unpin(self, state: State) -> None:
+    def untrack(self, state: State) -> None:
         """Stop tracking an aggregate. It keeps its events."""
-        self.pins.pop(state, None)
+        self.tracked.pop(state, None)
         self.unwritten.pop(state, None)
         for frame in self.frames:
             frame.marks.pop(state, None)
@@ -190,42 +192,43 @@ class FrameStack:
 
     def release(self, state: State) -> None:
         """Store none of an aggregate's events, except for the recorded ones."""
-        if state in self.pins and (count := self._keep_recorded(state, 0)):
-            self.pins[state].left_with = count
+        if state in self.tracked and (count := self._keep_recorded(state, 0)):
+            self.tracked[state].left_with = count
             self.unwritten.pop(state, None)
         else:
-            self.unpin(state)
+            self.untrack(state)
 
     def leave(self, state: State, *, is_changed: bool) -> None:
         """Record that an aggregate leaves the session with the events of its unflushed changes."""
-        pin = self.pins.get(state)
+        tracked = self.tracked.get(state)
         write = self.write_of(state)
-        if pin is None:
+        if tracked is None:
             return
-        if write is None and not pin.committed_count:
+        if write is None and not tracked.committed_count:
             self.release(state)
         elif write is None or is_changed:
-            pin.left_with = self._keep_recorded(state, _saved_count(pin, write))
+            tracked.left_with = self._keep_recorded(state, _saved_count(tracked, write))
         else:
-            pin.left_with = len(pin.aggregate.triggered_events)
+            tracked.left_with = len(tracked.aggregate.triggered_events)
 
     def discard(self, state: State) -> None:
         """Drop the events that an aggregate has collected since the last flush."""
-        pin, write = self.pins.get(state), self.write_of(state)
-        if pin is not None:
-            kept = self._keep_recorded(state, max(pin.flushed_count, _saved_count(pin, write)))
-            pin.aggregate.triggered_events.cut_back(kept)
+        tracked, write = self.tracked.get(state), self.write_of(state)
+        if tracked is not None:
+            flushed_count = max(tracked.flushed_count, _saved_count(tracked, write))
+            kept = self._keep_recorded(state, flushed_count)
+            tracked.aggregate.triggered_events.cut_back(kept)
 
     def note_flush(self) -> None:
         """Keep the events so far, even if a later change of their aggregate is discarded."""
-        for pin in self.unflushed:
-            pin.flushed_count = pin.event_count
+        for tracked in self.unflushed:
+            tracked.flushed_count = tracked.event_count
         self.unflushed.clear()
 
     def note_handler_commit(self) -> None:
         """Keep the events so far, even if their aggregates are refreshed or expunged later."""
-        for _, pin in self.pins_with_events():
-            pin.committed_count = pin.event_count
+        for _, tracked in self.tracked_with_events():
+            tracked.committed_count = tracked.event_count
 
     def update_status(self) -> None:
         """Update the status that outlives the session."""
@@ -255,16 +258,17 @@ class FrameStack:
         """Return how many events of an instance were already copied by ``merge``."""
         state = instance_state(given)
         counts = [frame.carried[state][1] for frame in self.frames if state in frame.carried]
-        # If it was expunged after a flush, the events up to then are stored through its own pin.
-        pin = self.pins.get(state)
-        return max(counts, default=0 if pin is None or pin.left_with is None else pin.left_with)
+        # If it was expunged after a flush, it is still tracked for the events up to then.
+        tracked = self.tracked.get(state)
+        left_with = 0 if tracked is None or tracked.left_with is None else tracked.left_with
+        return max(counts, default=left_with)
 
-    def pins_with_events(self) -> Iterator[tuple[State, Pin]]:
+    def tracked_with_events(self) -> Iterator[tuple[State, TrackedAggregate]]:
         """Iterate over the aggregates whose events this transaction has to store."""
-        for state, pin in list(self.pins.items()):
+        for state, tracked in list(self.tracked.items()):
             is_saved = state.key is not None or self.write_of(state) is not None
-            if (is_saved or pin.left_with) and pin.event_count:
-                yield state, pin
+            if (is_saved or tracked.left_with) and tracked.event_count:
+                yield state, tracked
 
     def note_commit(self) -> None:
         """Record a commit or release. The outermost commit clears the stored events."""
@@ -311,7 +315,7 @@ class FrameStack:
             state: aggregate
             for state in self.annotated
             if (aggregate := state.obj()) is not None
-            and (state in self.pins or state.session is self.top.transaction.session)
+            and (state in self.tracked or state.session is self.top.transaction.session)
             and (aggregate.broken_rules or aggregate.triggered_operations)
         }
         self.annotated = set(found)
@@ -337,18 +341,18 @@ class FrameStack:
         if self.unmapped is not None:
             self.unmapped.roll_back()
         self._drop_recorded(self.top)
-        for state, pin in self.pins.items():
+        for state, tracked in self.tracked.items():
             if not self.top.has_inserted(state):
-                pull_broken_rules(pin.aggregate)
-                pin.aggregate.triggered_events.drop_first(pin.event_count)
-                forget_operations(pin.aggregate)
+                pull_broken_rules(tracked.aggregate)
+                tracked.aggregate.triggered_events.drop_first(tracked.event_count)
+                forget_operations(tracked.aggregate)
 
     def _forget_stored_events(self) -> None:
         if self.unmapped is not None:
             self.unmapped.forget_stored_events()
-        for pin in self.pins.values():
-            pin.aggregate.triggered_events.drop_first(len(pin.built))
-            forget_operations(pin.aggregate)
+        for tracked in self.tracked.values():
+            tracked.aggregate.triggered_events.drop_first(len(tracked.built))
+            forget_operations(tracked.aggregate)
         for given, count in self.top.carried.values():
             given.triggered_events.drop_first(count)
 
@@ -357,7 +361,7 @@ class FrameStack:
         event_ids = self.recorded_ids(state)
         if not event_ids:
             return count
-        events = self.pins[state].aggregate.triggered_events
+        events = self.tracked[state].aggregate.triggered_events
         items = events.mark()
         recorded, others = _split(items[count:], event_ids)
         events.reset((*items[:count], *recorded, *others))
@@ -366,16 +370,16 @@ class FrameStack:
     def _drop_recorded(self, frame: Frame) -> None:
         """Remove a rolled-back frame's recorded events, even from new and expunged aggregates."""
         for state, event_ids in frame.recorded.items():
-            pin = self.pins.get(state)
-            if pin is None:
+            tracked = self.tracked.get(state)
+            if tracked is None:
                 continue
-            events = pin.aggregate.triggered_events
+            events = tracked.aggregate.triggered_events
             recorded, others = _split(events.mark(), event_ids)
             events.reset(others)
-            if pin.left_with is not None:
-                pin.left_with -= len(recorded)
-                if pin.left_with <= 0:
-                    self.unpin(state)
+            if tracked.left_with is not None:
+                tracked.left_with -= len(recorded)
+                if tracked.left_with <= 0:
+                    self.untrack(state)
                     frame.marks.pop(state, None)
 
     def _undo(self, frame: Frame) -> None:
@@ -388,21 +392,21 @@ class FrameStack:
             # No key means new and never flushed, which happens when an outer savepoint ends this
             # one.
             if state.key is not None and not frame.has_inserted(state):
-                self.pins[state].aggregate.triggered_events.cut_back(mark)
-                self.pins[state].flushed_count = mark
+                self.tracked[state].aggregate.triggered_events.cut_back(mark)
+                self.tracked[state].flushed_count = mark
             if not any(state in below.marks for below in self.frames):
-                self.unpin(state)
+                self.untrack(state)
         for state in frame.writes:
             self._undo_write(state)
 
     def _undo_write(self, state: State) -> None:
         """After a rolled-back write, require a new one if the aggregate is still in the session."""
-        pin = self.pins.get(state)
-        if pin is None or self.write_of(state) is not None:
+        tracked = self.tracked.get(state)
+        if tracked is None or self.write_of(state) is not None:
             return
-        if pin.left_with is None:
-            self.unwritten[state] = pin
-        elif not pin.committed_count:
+        if tracked.left_with is None:
+            self.unwritten[state] = tracked
+        elif not tracked.committed_count:
             self.release(state)
 
 
@@ -416,9 +420,9 @@ def _split(items: EventsMark, event_ids: set[str]) -> tuple[EventsMark, EventsMa
     return tuple(matching), tuple(others)
 
 
-def _saved_count(pin: Pin, write: Write | None) -> int:
+def _saved_count(tracked: TrackedAggregate, write: Write | None) -> int:
     """Return how many of an aggregate's events do not belong to its unflushed changes."""
-    return max(pin.committed_count, 0 if write is None else write.event_count)
+    return max(tracked.committed_count, 0 if write is None else write.event_count)
 
 
 def _count_to_store(stack_ref: "ref[FrameStack]", state_ref: "ref[State]") -> int:
@@ -428,7 +432,7 @@ def _count_to_store(stack_ref: "ref[FrameStack]", state_ref: "ref[State]") -> in
         return 0
     if stack.phase is CommitPhase.COMMITTED:
         return 0
-    pin = stack.pins.get(state)
-    if pin is None or (stack.write_of(state) is None and not pin.left_with):
+    tracked = stack.tracked.get(state)
+    if tracked is None or (stack.write_of(state) is None and not tracked.left_with):
         return 0
-    return pin.event_count
+    return tracked.event_count

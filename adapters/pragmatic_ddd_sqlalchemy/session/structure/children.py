@@ -86,31 +86,31 @@ class ChangedRoots:
         if not _child_relationships():
             return
         session = self.session
-        for one in (*session.new, *session.deleted):
-            if not isinstance(one, AggregateRoot):
-                self.add(one)
-        for one in session.dirty:
-            state = attributes.instance_state(one)
-            if isinstance(one, AggregateRoot):
+        for instance in (*session.new, *session.deleted):
+            if not isinstance(instance, AggregateRoot):
+                self.add(instance)
+        for instance in session.dirty:
+            state = attributes.instance_state(instance)
+            if isinstance(instance, AggregateRoot):
                 is_changed = _has_changed_relationship(state)  # a flush handles its columns
             else:
                 is_changed = bool(parent_links(state.mapper)) and _has_changes(state)
             if is_changed:
-                self.add(one)
+                self.add(instance)
 
     def add(self, changed: object) -> None:
         """Add an object if it is a root, and otherwise its roots."""
         queue = [changed]
         while queue:
-            one = queue.pop()
-            state: State = attributes.instance_state(one)
+            instance = queue.pop()
+            state: State = attributes.instance_state(instance)
             if state in self._seen:
                 continue
             self._seen.add(state)
-            if not isinstance(one, AggregateRoot):
-                queue.extend(self._owners(one, state.mapper))
+            if not isinstance(instance, AggregateRoot):
+                queue.extend(self._owners(instance, state.mapper))
             elif state.persistent:
-                self.roots[state] = one
+                self.roots[state] = instance
 
     def under_invariants(self) -> "ChangedRoots":
         """Return the part of the result that even a plain session locks."""
@@ -407,14 +407,14 @@ def _is_root(mapper: Mapper[Any]) -> bool:
 def _loaded(instance: object, name: str) -> list[object]:
     """Return the current and replaced targets of a relationship, without loading them."""
     history = attributes.get_history(instance, name, _NO_LOAD)
-    return [one for one in history.sum() if one is not None]
+    return [related for related in history.sum() if related is not None]
 
 
 def _parent_keys(child: object, names: Sequence[str]) -> set[tuple[Any, ...]]:
     """Return the current and the stored value of a foreign key, unless they are NULL."""
     histories = [attributes.get_history(child, name) for name in names]
-    current = tuple(next(iter(one.added or one.unchanged), None) for one in histories)
-    stored = tuple(next(iter(one.deleted or one.unchanged), None) for one in histories)
+    current = tuple(next(iter(history.added or history.unchanged), None) for history in histories)
+    stored = tuple(next(iter(history.deleted or history.unchanged), None) for history in histories)
     return {key for key in (current, stored) if all(map(is_key_value, key))}
 
 
@@ -450,23 +450,24 @@ def _mappers_of(classes: Iterable[type[AggregateRoot]]) -> Iterator[Mapper[Any]]
 @functools.lru_cache(maxsize=1000)
 def parent_links(child: Mapper[Any]) -> Sequence[ParentLink]:
     """Return the relationships that hold a class as a child."""
-    holding = [one for one in _child_relationships() if holds_children(one)]
-    holding = [one for one in holding if child.isa(one.mapper)]
-    deleting = [one for one in holding if one.cascade.delete]
-    parents = {(one.parent.base_mapper, frozenset(one.remote_side)) for one in deleting}
+    holding = [holder for holder in _child_relationships() if holds_children(holder)]
+    holding = [holder for holder in holding if child.isa(holder.mapper)]
+    deleting = [holder for holder in holding if holder.cascade.delete]
+    parents = {(holder.parent.base_mapper, frozenset(holder.remote_side)) for holder in deleting}
     return [
         ParentLink(
-            one,
-            key_names=_key_names(one, child),
+            holder,
+            key_names=_key_names(holder, child),
             references=[
                 back.key
                 for back in child.relationships
-                if back.direction is MANYTOONE and set(back.local_columns) == set(one.remote_side)
+                if back.direction is MANYTOONE
+                and set(back.local_columns) == set(holder.remote_side)
             ],
-            is_exclusive=(one.cascade.delete and len(parents) == 1)
-            or _has_parent_under_invariants(one),
+            is_exclusive=(holder.cascade.delete and len(parents) == 1)
+            or _has_parent_under_invariants(holder),
         )
-        for one in holding
+        for holder in holding
     ]
 
 

@@ -66,7 +66,7 @@ def key_values(
         )
     try:
         return tuple(
-            key_value(one, value, session) for one, value in zip(columns, given, strict=True)
+            key_value(column, value, session) for column, value in zip(columns, given, strict=True)
         )
     except ValueError:
         return None

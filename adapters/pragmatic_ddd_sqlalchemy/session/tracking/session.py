@@ -16,7 +16,7 @@ from pragmatic_ddd_sqlalchemy.session.in_place.mutations import merging_changes
 from pragmatic_ddd_sqlalchemy.session.in_place.snapshots import may_have_changed_in_place
 from pragmatic_ddd_sqlalchemy.session.lost_events import unstored
 from pragmatic_ddd_sqlalchemy.session.ownership.cascades import has_dynamic_list
-from pragmatic_ddd_sqlalchemy.session.ownership.listings import is_shallow_copy, shallow_copy_error
+from pragmatic_ddd_sqlalchemy.session.ownership.parents import is_shallow_copy, shallow_copy_error
 from pragmatic_ddd_sqlalchemy.session.ownership.query_filter import is_write
 from pragmatic_ddd_sqlalchemy.session.state.aliases import State
 from pragmatic_ddd_sqlalchemy.session.structure.children import loaded_parts

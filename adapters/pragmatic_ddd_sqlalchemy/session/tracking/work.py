@@ -132,7 +132,7 @@ class SessionWork:
             if self.mutations.is_active:
                 self.mutations.hold_again()
             for aggregate in self.waiting.values():
-                self.stack.pin(aggregate, mark=0)
+                self.stack.track(aggregate, mark=0)
                 self.mutations.note_event(aggregate)
             self.stack.top.records += self.waiting_records
             self.waiting.clear()
@@ -192,15 +192,15 @@ class SessionWork:
             if has_collected(instance):
                 unstored.stop_watching(instance)
                 note_tracked(instance)
-                self.pin(session, instance, mark=0)
+                self.track(session, instance, mark=0)
 
-    def pin(self, session: Session, aggregate: AggregateRoot, *, mark: int) -> None:
+    def track(self, session: Session, aggregate: AggregateRoot, *, mark: int) -> None:
         """Keep an aggregate that has events, or is about to collect one."""
         stack = self.open_stack(session)
         if stack is None:
             self.waiting.setdefault(instance_state(aggregate), aggregate)
         else:
-            stack.pin(aggregate, mark=mark)
+            stack.track(aggregate, mark=mark)
             self.mutations.note_event(aggregate)
 
     def track_unmapped(self, session: Session, aggregate: AggregateRoot) -> UnmappedAggregate:
@@ -339,13 +339,13 @@ def note_detached(session: TrackedSession, instance: object) -> None:
 
 
 def _collecting(aggregate: AggregateRoot) -> None:
-    """Pin an aggregate just before it collects an event."""
+    """Track an aggregate just before it collects an event."""
     session = object_session(aggregate)
     if session is None:
         note_untracked(aggregate)
     work = getattr(session, "outbox_work", None)
     if session is not None and isinstance(work, SessionWork):
-        work.pin(session, aggregate, mark=len(aggregate.triggered_events))
+        work.track(session, aggregate, mark=len(aggregate.triggered_events))
     elif instance_state(aggregate).detached:
         unstored.watch_detached(aggregate)
     else:

@@ -31,7 +31,7 @@ def bulks(run: Run) -> None:
     current_worker = BulkWorker(folder=run.folder, is_current=True, **fields)
     with old_release() as export, contextlib.closing(_Mails(run)) as mails:
         mails.write()
-        head_starts = mails.count_head_starts()  # now, because a claim replaces the due time
+        backdated = mails.count_backdated()  # now, because a claim replaces the due time
         current = run.start_program(current_worker.run)  # first, to register its subscriber
         old = run.start_program(
             functools.partial(exec_old_worker, bulk_worker, export, run.folder, fields)
@@ -53,7 +53,7 @@ def bulks(run: Run) -> None:
         allowed_repeats=_KILLS * bulk_worker.CONCURRENCY,
     )
     paths = {name: len(mails.trace.read(name)) for name in ("bulk", "shared_commit", "failure")}
-    paths["head_start"] = head_starts
+    paths["backdated"] = backdated
     if run.worker.database_url.startswith("postgresql"):
         paths["copy"] = len(mails.trace.read("copy"))
     starts = len(mails.trace.read("start"))
@@ -91,7 +91,7 @@ class _Mails:
             for order in range(ORDERS + 1):
                 self.expected.update(mails_of(order, self._step))
 
-    def count_head_starts(self) -> int:
+    def count_backdated(self) -> int:
         outbox = self._app.store.table
         return len(self._run.rows(sa.select(outbox).where(outbox.c.due_at < outbox.c.created_at)))
 

@@ -249,23 +249,23 @@ def test_decimals_sort_compare_and_add_up_as_they_do_in_python(
 
     assert decimals.of_all(sa.func.sum(decimals.held)) == sum(some)
     assert decimals.of_all(sa.func.min(decimals.held)) == min(some)
-    assert decimals.select(decimals.held + decimals.held) == [one + one for one in some]
+    assert decimals.select(decimals.held + decimals.held) == [amount + amount for amount in some]
     assert decimals.select(decimals.held - Decimal("0.00000001")) == [
-        one - Decimal("0.00000001") for one in some
+        amount - Decimal("0.00000001") for amount in some
     ]
-    assert decimals.select(decimals.held * 3) == [3 * one for one in some]
-    assert decimals.select(7 * decimals.held) == [7 * one for one in some]
+    assert decimals.select(decimals.held * 3) == [3 * amount for amount in some]
+    assert decimals.select(7 * decimals.held) == [7 * amount for amount in some]
     assert decimals.select(decimals.held * decimals.table.c.id) == [
-        n * one for n, one in enumerate(some)
+        n * amount for n, amount in enumerate(some)
     ]
     assert decimals.select(decimals.table.c.id * decimals.held) == [
-        n * one for n, one in enumerate(some)
+        n * amount for n, amount in enumerate(some)
     ]
     assert decimals.ids(decimals.held >= some[0]) == [
-        n for n, one in enumerate(some) if one >= some[0]
+        n for n, amount in enumerate(some) if amount >= some[0]
     ]
     assert decimals.ids(decimals.held.between(Decimal(0), 999)) == [
-        n for n, one in enumerate(some) if one >= 0
+        n for n, amount in enumerate(some) if amount >= 0
     ]
 
 

@@ -325,7 +325,7 @@ def test_numbers_of_the_same_scale_are_added_and_compared_in_sql() -> None:
     margin = _Product.price - _Product.cost + sa.func.sum(_Product.cost * _Product.id) + 1
     alike = margin > _Product.cost, _Product.price == sa.bindparam("price"), _PRICE.is_(None)
 
-    assert [one.type.python_type for one in alike] == [bool, bool, bool]
+    assert [expression.type.python_type for expression in alike] == [bool, bool, bool]
 
 
 _ID: sa.Column[int] = sa.Column("id", sa.Integer)
@@ -535,14 +535,16 @@ def test_the_type_rendered_by_alembic_creates_the_same_column(name: str, dialect
 def test_each_database_gets_a_lossless_column_type(name: str, expected: list[str]) -> None:
     dialects = ["postgresql", "mysql", "sqlite"]
 
-    assert [_ALL[name]().compile(dialect=dialect_named(each)) for each in dialects] == expected
+    assert [
+        _ALL[name]().compile(dialect=dialect_named(dialect)) for dialect in dialects
+    ] == expected
 
 
 @pytest.mark.parametrize("name", ["text", "instant", "decimal"])
 def test_statements_with_equal_types_share_their_cache(name: str) -> None:
-    one, other = (sa.select(sa.column("held", _ALL[name]())) for _ in range(2))
+    first, other = (sa.select(sa.column("held", _ALL[name]())) for _ in range(2))
 
-    assert one._generate_cache_key() == other._generate_cache_key() != None  # noqa: E711
+    assert first._generate_cache_key() == other._generate_cache_key() != None  # noqa: E711
 
 
 def test_a_statement_with_a_value_object_is_cached() -> None:

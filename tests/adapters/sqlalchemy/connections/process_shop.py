@@ -79,7 +79,9 @@ class ProcessShop:
         if statement is None:
             return set()
         connections = [self.engine.connect() for _ in range(3)]
-        ids = {int(one.exec_driver_sql(statement).scalar_one()) for one in connections}
-        for one in connections:
-            one.close()
+        ids = {
+            int(connection.exec_driver_sql(statement).scalar_one()) for connection in connections
+        }
+        for connection in connections:
+            connection.close()
         return ids

@@ -204,9 +204,9 @@ def test_thread_bound_transactions_reject_an_async_engine_with_the_fix() -> None
     asyncio = pytest.importorskip("sqlalchemy.ext.asyncio")
     engine = asyncio.create_async_engine("postgresql+psycopg_async://")
 
-    for each in (engine, engine.sync_engine):
+    for variant in (engine, engine.sync_engine):
         with pytest.raises(ConfigurationError, match=r"needs a sync engine.*create_engine\("):
-            SqlAlchemyTransactionOperations(each)
+            SqlAlchemyTransactionOperations(variant)
 
 
 @pytest.mark.parametrize("name", [":memory:", "", "file:x?mode=memory&uri=true"])

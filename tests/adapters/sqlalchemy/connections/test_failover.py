@@ -189,11 +189,11 @@ def test_a_relay_resumes_when_the_database_accepts_writes_again(
     assert entry is not None
     assert (entry.status, entry.attempts) == (OutboxStatus.SENT, 0)
     assert metrics.count("relay_failed") <= 6, "the retries back off"
-    errors = [one for one in caplog.records if one.levelno >= logging.ERROR]
+    errors = [record for record in caplog.records if record.levelno >= logging.ERROR]
     assert len(errors) <= 3, (
-        "an outage is logged once for sending and once for each maintenance job"
+        "an outage is logged once for sending and once for each maintenance task"
     )
-    assert all(_SAYS_WHY[failover.engine.dialect.name] in one.getMessage() for one in errors)
+    assert all(_SAYS_WHY[failover.engine.dialect.name] in record.getMessage() for record in errors)
 
 
 @pytest.mark.parametrize(

@@ -169,7 +169,10 @@ _VARIANTS = ("an exception", "sys.exit in a thread", "two shutdowns", "a shutdow
 
 @pytest.mark.parametrize(
     "ending",
-    [pytest.param(one, marks=[pytest.mark.slow] if one in _VARIANTS else []) for one in _ENDINGS],
+    [
+        pytest.param(ending, marks=[pytest.mark.slow] if ending in _VARIANTS else [])
+        for ending in _ENDINGS
+    ],
 )
 def test_queued_events_are_sent_or_released_at_exit(processes: Processes, ending: str) -> None:
     if processes.database.engine.name != "sqlite" and ending not in _DIFFERS:

@@ -79,7 +79,10 @@ def test_the_relay_reaches_the_host_behind_silent_ones(
 
 @pytest.mark.parametrize(
     "driver",
-    ["psycopg", *(pytest.param(one, marks=pytest.mark.slow) for one in ("psycopg2", "asyncpg"))],
+    [
+        "psycopg",
+        *(pytest.param(driver, marks=pytest.mark.slow) for driver in ("psycopg2", "asyncpg")),
+    ],
 )
 def test_a_command_reaches_the_host_behind_a_silent_one(outbox, silent, driver, monkeypatch):
     monkeypatch.setattr(postgresql_server, "_SECONDS_PER_HOST", 2)

@@ -64,7 +64,7 @@ def test_a_database_with_a_legacy_default_character_set_stores_every_character(
         store.store(messages)
 
         claimed = store.claim_pending(batch_size=9, lease=A_MINUTE)
-        assert [one.message for one in claimed] == messages
+        assert [row.message for row in claimed] == messages
         sent, tried, dead = claimed
         store.mark_sent(delivered(sent, receipt=_WIDE))
         store.retry_later(failed(tried, error=_WIDE))

@@ -110,8 +110,8 @@ def test_one_transaction_may_store_more_ids_than_fit_into_one_parameter(
 
     stored = store.store(messages)
 
-    assert [one.message for one in stored] == messages
-    assert [one.id for one in stored] == sorted({one.id for one in stored})
+    assert [row.message for row in stored] == messages
+    assert [row.id for row in stored] == sorted({row.id for row in stored})
     assert store.find(f"{2999:0190}") is not None
 
 

@@ -89,13 +89,13 @@ def _kill_connections(database: OutboxDatabase) -> None:
         "mysql": ("SELECT connection_id()", "KILL {}"),
     }[database.engine.dialect.name]
     connections = [database.engine.connect() for _ in range(4)]
-    ids = [one.exec_driver_sql(ask).scalar_one() for one in connections]
-    for one in connections:
-        one.close()
+    ids = [connection.exec_driver_sql(ask).scalar_one() for connection in connections]
+    for connection in connections:
+        connection.close()
     other = sa.create_engine(database.engine.url)
     with other.connect() as connection:
-        for one in ids:
-            connection.exec_driver_sql(kill.format(one))
+        for session_id in ids:
+            connection.exec_driver_sql(kill.format(session_id))
     other.dispose()
 
 
@@ -167,7 +167,7 @@ def test_an_unavailable_database_is_retried_with_backoff(
     assert max(pauses) <= 30
     assert sum(pauses[:3]) < 8 < min(pauses[-3:]), "from about a second to half a minute"
     assert metrics.count("relay_failed") == 12
-    assert len([one for one in caplog.records if one.levelno >= logging.WARNING]) == 1
+    assert len([record for record in caplog.records if record.levelno >= logging.WARNING]) == 1
 
 
 _PIDS = {"postgresql": "SELECT pg_backend_pid()", "mariadb": "SELECT connection_id()"}
@@ -178,10 +178,12 @@ def end_pooled(engine: sa.Engine, service: str, count: int) -> None:
     """Fill the pool with connections that the server then ends."""
     connections = [engine.connect() for _ in range(count)]
     try:
-        pids = [one.exec_driver_sql(_PIDS[service]).scalar_one() for one in connections]
+        pids = [
+            connection.exec_driver_sql(_PIDS[service]).scalar_one() for connection in connections
+        ]
     finally:
-        for one in connections:
-            one.close()
+        for connection in connections:
+            connection.close()
     administrator = sa.create_engine(engine.url, poolclass=sa.NullPool)
     with administrator.connect() as connection:
         for pid in pids:

@@ -159,7 +159,7 @@ def test_round_trips_to_store_complete_and_release(
 
 
 @on_postgresql
-def test_statements_of_an_application_for_a_lone_event(engine, database):
+def test_statements_of_an_application_for_a_single_event(engine, database):
     app = an_app(engine, {"outbox.poll-interval": "1h"})
     app.subscriber("ship", event_type=Step)(lambda event: None)
     parcel_ids = itertools.count(1)

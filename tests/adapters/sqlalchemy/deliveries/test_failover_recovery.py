@@ -19,7 +19,7 @@ from tests.support.durable.service import (
 )
 from tests.support.durable.workflow import Parcel
 
-_PAGE = Path(__file__).parents[4] / "UPGRADING.md"
+_PAGE = Path(__file__).parents[4] / "docs/upgrading-older.md"
 
 
 def documented_statements(now):

@@ -115,7 +115,7 @@ def test_a_paused_subscriber_probes_with_one_event_and_resumes(app, database):
         sizes.append(len(events))
         if len(sizes) < 4:
             raise ConnectionError
-        session.add_all(Note(label=one.label) for one in events)
+        session.add_all(Note(label=event.label) for event in events)
 
     publish(app, "a1 a2 a3")
     with app:
@@ -125,16 +125,18 @@ def test_a_paused_subscriber_probes_with_one_event_and_resumes(app, database):
 
 @on_every_database
 def test_a_failed_batch_is_split_until_the_failing_event_is_alone(app, database):
-    @app.subscriber("index", batch_size=100, retry=ONCE, condition=lambda one: one.label != "c1")
+    @app.subscriber(
+        "index", batch_size=100, retry=ONCE, condition=lambda event: event.label != "c1"
+    )
     def index(events: list[Step], session: Session):
-        session.add_all(Note(label=one.label) for one in events)
+        session.add_all(Note(label=event.label) for event in events)
         session.flush()
-        assert all(one.label != "a2" for one in events)
+        assert all(event.label != "a2" for event in events)
 
     with app:
         publish(app, "a1 b1 a2 b2 a3 b3 c1 c2")
         assert app.wait_until_idle(PATIENCE)
-    assert [notes(database, one) for one in "abc"] == [["a1"], ["b1", "b2", "b3"], ["c2"]]
+    assert [notes(database, key) for key in "abc"] == [["a1"], ["b1", "b2", "b3"], ["c2"]]
     assert states(database, "status <> 'DONE'") == [("FAILED", 1), ("PENDING", 0)]
 
 
@@ -149,7 +151,7 @@ def test_an_undecodable_event_blocks_only_its_aggregate(app, database, fields, s
     change(database, app.store.table, app.store.table.c.payload.contains('"a2"'), **fields)
     with app:
         assert app.wait_until_idle(PATIENCE)
-    assert sorted(one.label for one in seen) == ["a1", "b1"]
+    assert sorted(event.label for event in seen) == ["a1", "b1"]
     assert states(database, "status <> 'DONE'") == [state, ("PENDING", 0)]
 
 
@@ -165,7 +167,7 @@ def test_returning_retry_later_is_a_failure(app, database, inbox):
 def test_retry_later_in_a_batch_delays_only_its_aggregate(app, database):
     @app.subscriber("index", batch_size=10)
     def index(events: list[Step]):
-        if any(one.label == "a1" for one in events):
+        if any(event.label == "a1" for event in events):
             raise RetryLater(HOUR)
 
     with app:
@@ -178,7 +180,7 @@ def test_a_probe_whose_condition_is_false_does_not_end_the_pause(app, caplog):
     caplog.set_level("INFO")
     calls, retry = [], Retry(first_delay=10 * MILLISECOND, pause_on=[ConnectionError])
 
-    @app.subscriber("ship", retry=retry, condition=lambda one: one.label != "b1")
+    @app.subscriber("ship", retry=retry, condition=lambda event: event.label != "b1")
     def ship(event: Step):
         calls.append(event.label)
         raise ConnectionError

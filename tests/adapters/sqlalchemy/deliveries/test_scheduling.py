@@ -77,7 +77,9 @@ def test_async_subscribers_run_as_coroutines(database, driver):
     async def ship(event: Step, session: AsyncSession, context: MessageContext):
         if event.label.endswith("1"):
             await asyncio.wait_for(together.wait(), 30)
-            threads.extend(one for one in threading.enumerate() if one.name == "subscriber ship")
+            threads.extend(
+                thread for thread in threading.enumerate() if thread.name == "subscriber ship"
+            )
         await asyncio.wait_for(session.execute(sa.insert(Note).values(label=event.label)), 30)
         assert event.label != "a2" or context.attempt == 2
 
@@ -86,7 +88,7 @@ def test_async_subscribers_run_as_coroutines(database, driver):
 
     @app.subscriber("index", batch_size=10, depends_on=["ship"], condition=is_wanted)
     async def index(events: list[Step]):
-        seen.extend(one.label for one in events)
+        seen.extend(event.label for event in events)
 
     async def main():
         async with app.lifespan():
@@ -115,7 +117,7 @@ def test_other_drivers_deliver_and_retry(database, new_engine, driver):
 
     @app.subscriber("index", batch_size=5, retry=Retry(first_delay=MILLISECOND))
     def index(events: list[Step], session: Session, context: MessageContext):
-        session.add_all(Note(label=one.label) for one in events)
+        session.add_all(Note(label=event.label) for event in events)
         assert events[0].label != "a1" or context.attempt == 2
 
     with app:
@@ -189,7 +191,7 @@ def test_a_hanging_handler_is_reported_and_keeps_no_other_aggregate(database, ne
         an_app(new_engine(), {"consumer.slow-handler-threshold": "500ms"}),
         threading.Event(),
     )
-    app.subscriber("ship", event_type=Step)(lambda one: one.label == "a1" or resume.wait(60))
+    app.subscriber("ship", event_type=Step)(lambda event: event.label == "a1" or resume.wait(60))
     claimed = "SELECT count(claim_token), count(*) FROM durable_queue"
     with app, contextlib.ExitStack() as stack:
         stack.callback(resume.set)

@@ -80,7 +80,7 @@ def test_a_message_is_returned_unchanged(store):
         "a1", payload=payload, headers={"t": "é'"}, aggregate_type="", aggregate_version=None
     )
     store.store([attrs.evolve(event, topic="orders")])
-    ((delivery,),) = [one.deliveries for one in claim(store)]
+    ((delivery,),) = [claimed.deliveries for claimed in claim(store)]
     assert (delivery.message, delivery.topic) == (event.message, "orders")
 
 
@@ -120,7 +120,10 @@ def test_overlapping_batches_are_stored_once_and_in_order(store):
 
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(receive, range(4)))
-    versions = [[one.message.aggregate_version for one in each.deliveries] for each in claim(store)]
+    versions = [
+        [delivery.message.aggregate_version for delivery in claimed.deliveries]
+        for claimed in claim(store)
+    ]
     assert versions == [list(range(20))] * 3
 
 
@@ -134,7 +137,7 @@ def test_a_dead_letter_blocks_only_its_own_queue(store, database):
     store.release([queue])  # as after a commit whose outcome is unknown
     store.store(events("a2 b1"))
     assert (labels(claim(store)), labels(claim(store, "mail"))) == ("b1", "a1 a2 b1")
-    assert [(one.name, one.pending, one.failed) for one in store.backlogs()] == [
+    assert [(backlog.name, backlog.pending, backlog.failed) for backlog in store.backlogs()] == [
         ("mail", 3, 0),
         ("ship", 2, 1),
     ]
@@ -324,9 +327,9 @@ def test_a_redelivery_does_not_reach_a_new_subscriber_out_of_order(store):
 def test_groups_that_share_the_tables_are_independent(store, transactions):
     other = SqlAlchemyDeliveryStore(transactions, TABLES, "Shop", HOUR)
     other.register([SHIP])
-    for one in (store, other):
-        one.store(events("a1"))
-    assert [labels(claim(one)) for one in (store, other)] == ["a1", "a1"]
+    for target in (store, other):
+        target.store(events("a1"))
+    assert [labels(claim(target)) for target in (store, other)] == ["a1", "a1"]
 
 
 @on_every_database
@@ -351,7 +354,7 @@ def test_an_addressed_message_reaches_its_subscriber_and_dependents(store, only_
     store.register([MAIL, attrs.evolve(SHIP, subscriber="last", depends_on=["ship"])])
     addressee = Addressee(subscriber="ship", only_this=only_this)
     store.store([attrs.evolve(events("a1")[0], addressee=addressee)])
-    assert [labels(claim(store, one)) for one in ("ship", "mail", "last")] == ["a1", "", expected]
+    assert [labels(claim(store, name)) for name in ("ship", "mail", "last")] == ["a1", "", expected]
 
 
 @pytest.mark.parametrize("fields", [{"aggregate_id": "x" * 201}, {"event_index": 2**40}])
@@ -376,9 +379,9 @@ def test_concurrent_callers_share_a_transaction_but_not_an_invalid_event(
     intake = Intake(store, submit)
     with ThreadPoolExecutor(3) as pool, intake._storing:
         batches = events("a1"), events("b1", event_index=index), events("c1")
-        results = [pool.submit(intake.store, one) for one in batches]
+        results = [pool.submit(intake.store, batch) for batch in batches]
         eventually(lambda: len(intake._next.events) == 3)
-    assert [one.exception() is None for one in results] == [True, not index, True]
+    assert [future.exception() is None for future in results] == [True, not index, True]
     assert (len(claim(store)), len(committed)) == (stored, commits)
 
 
@@ -391,7 +394,7 @@ def test_a_delay_does_not_count_as_backlog_age_even_for_a_dependent(store, datab
     )
     store.store(events("a1"))
     change(database, TABLES.deliveries, status_at=dt.datetime.now(dt.UTC) - HOUR)
-    assert [one.name for one in store.backlogs() if one.oldest_pending_age] == ["ship"]
+    assert [backlog.name for backlog in store.backlogs() if backlog.oldest_pending_age] == ["ship"]
 
 
 @on_every_database
@@ -459,7 +462,7 @@ def test_the_ddl_matches_the_metadata_and_a_missing_index_is_reported(name, tmp_
             assert compare_metadata(context, metadata) == []
         for table in tables:
             validate_schema(engine, table)
-        next(one for one in tables.deliveries.indexes if one.unique).drop(engine)
+        next(index for index in tables.deliveries.indexes if index.unique).drop(engine)
         with pytest.raises(
             OutboxSchemaError, match="missing unique index durable_delivery_message"
         ):

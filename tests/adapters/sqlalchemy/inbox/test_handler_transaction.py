@@ -185,7 +185,10 @@ def test_a_session_can_be_reused_after_a_failed_handler(
 
     with pytest.raises(RuntimeError):
         inbox.handle(an_arrival(), fail)
-    assert inbox.handle(an_arrival(), lambda it: database.write(it, "whole")) is Handling.HANDLED
+    assert (
+        inbox.handle(an_arrival(), lambda session: database.write(session, "whole"))
+        is Handling.HANDLED
+    )
     with sessions.begin():
         database.write(sessions(), "without an inbox")
 
@@ -203,7 +206,7 @@ def test_a_connection_can_be_reused_after_a_failed_handler(
         inbox = database.message_inbox(sessionmaker(connection))
         with pytest.raises(RuntimeError):
             inbox.handle(an_arrival(), fail)
-        assert inbox.handle(an_arrival(), lambda it: database.write(it, "whole")) is (
+        assert inbox.handle(an_arrival(), lambda session: database.write(session, "whole")) is (
             Handling.HANDLED
         )
         connection.execute(sa.insert(database.effects).values(effect="without an inbox"))
@@ -293,7 +296,9 @@ def test_a_reused_session_may_write_elsewhere_after_the_handler(
     sqlite: InboxDatabase, elsewhere: InboxDatabase
 ) -> None:
     session = Session(sqlite.engine, binds={elsewhere.effects: elsewhere.engine})
-    sqlite.message_inbox(lambda: session).handle(an_arrival(), lambda it: sqlite.write(it, "here"))
+    sqlite.message_inbox(lambda: session).handle(
+        an_arrival(), lambda session: sqlite.write(session, "here")
+    )
 
     with session, session.begin():
         elsewhere.write(session, "there")
@@ -331,7 +336,10 @@ def test_a_connection_lost_in_a_handler_stores_nothing(server: InboxDatabase) ->
 
     assert refusal.value.retryable
     assert _nothing_happened(server)
-    assert inbox.handle(an_arrival(), lambda it: server.write(it, "whole")) is Handling.HANDLED
+    assert (
+        inbox.handle(an_arrival(), lambda session: server.write(session, "whole"))
+        is Handling.HANDLED
+    )
     assert server.committed_effects() == ["whole"]
 
 

@@ -145,7 +145,7 @@ def test_the_inbox_adds_one_statement_per_event(database: InboxDatabase) -> None
     with statements_of(database.engine) as statements:
         inbox.handle(an_arrival(), _do_nothing)
 
-    assert len([one for one in statements if not one.startswith("BEGIN")]) == 1
+    assert len([sql for sql in statements if not sql.startswith("BEGIN")]) == 1
 
 
 @pytest.mark.parametrize("key", ["", "a" * 201, "a ", "a\0b"])
@@ -197,7 +197,9 @@ def test_a_purge_does_not_wait_for_a_handler(level: str) -> None:
 @pytest.mark.service("postgresql")
 def test_a_purge_respects_its_batch_size_with_any_query_plan() -> None:
     """A nested loop runs a subquery again for each row, and finds the next ones to delete."""
-    plans = " ".join(f"-c enable_{one}=off" for one in ("hashagg", "hashjoin", "mergejoin", "sort"))
+    plans = " ".join(
+        f"-c enable_{method}=off" for method in ("hashagg", "hashjoin", "mergejoin", "sort")
+    )
     options = {"options": f"{plans} -c enable_material=off"}
     engine = sa.create_engine(servers.postgresql_url(), connect_args=options)
     with inbox_database(engine) as database:

@@ -50,8 +50,8 @@ def _stored(ground: Ground) -> list[OutboxMessage]:
         ids = connection.scalars(
             sa.select(outbox_message.c.message_id).order_by(outbox_message.c.id)
         ).all()
-    entries = [store.find(one) for one in ids]
-    return [one.message for one in entries if one is not None]
+    entries = [store.find(message_id) for message_id in ids]
+    return [entry.message for entry in entries if entry is not None]
 
 
 def test_reordered_events_are_handled_in_sequence_order(
@@ -67,12 +67,12 @@ def test_reordered_events_are_handled_in_sequence_order(
         database.write(session, f"{event.aggregate_version}.{event.event_index}")
 
     subscriber = once(database.watermark_inbox(), "count", handle)
-    events = [_carried(one) for one in _stored(ground)]
+    events = [_carried(message) for message in _stored(ground)]
     waiting = [*reversed(events), *events]
     rounds = 0
     while waiting:
         rounds += 1
-        waiting = [one for one in waiting if not _take(subscriber, one)]
+        waiting = [event for event in waiting if not _take(subscriber, event)]
 
     assert rounds > 1
     assert database.committed_effects() == ["1.0", "2.0", "2.1", "3.0", "1.0", "2.0"]

@@ -148,11 +148,11 @@ def test_each_effect_is_applied_once(
     events, deliveries = story
     database.clear()
     consumer = Consumer(database, INBOXES[kind](database))
-    for one in deliveries:
-        consumer.take(events[one.number], one.fate)
+    for event in deliveries:
+        consumer.take(events[event.number], event.fate)
     unacknowledged = list(events)
     while unacknowledged:  # a broker brings it again until it is acknowledged
-        unacknowledged = [one for one in unacknowledged if not consumer.take(one)]
+        unacknowledged = [event for event in unacknowledged if not consumer.take(event)]
 
     numbers = [int(effect) for effect in database.committed_effects()]
 
@@ -161,4 +161,4 @@ def test_each_effect_is_applied_once(
         for of in ("a", "b"):
             own = [n for n in numbers if events[n].aggregate_id == of]
             assert own == sorted(own)
-        assert database.count(database.watermarks) == len({one.aggregate_id for one in events})
+        assert database.count(database.watermarks) == len({event.aggregate_id for event in events})

@@ -36,7 +36,7 @@ def _do_nothing(_: object) -> None: ...
 def _statements(database: InboxDatabase, arrival: Arrival) -> int:
     with statements_of(database.engine) as statements:
         database.watermark_inbox().handle(arrival, _do_nothing)
-    return len([one for one in statements if not one.startswith("BEGIN")])
+    return len([sql for sql in statements if not sql.startswith("BEGIN")])
 
 
 def test_an_event_in_order_takes_one_statement(database: InboxDatabase) -> None:

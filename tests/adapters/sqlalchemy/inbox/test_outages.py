@@ -42,7 +42,7 @@ def on(*drivers, slow=()):
         marks = [] if service == "sqlite" else [pytest.mark.service(service)]
         return pytest.param(driver, marks=marks + [pytest.mark.slow] * (driver in slow))
 
-    return pytest.mark.parametrize("driver", [param(one) for one in (*drivers, *slow)])
+    return pytest.mark.parametrize("driver", [param(driver) for driver in (*drivers, *slow)])
 
 
 _MAIN = ("postgresql+psycopg", "mysql+pymysql", "postgresql+asyncpg")
@@ -155,7 +155,9 @@ def short_timeout(monkeypatch):
             patch.setattr(transaction_watch, "TIMEOUT_SECONDS", 0.5)
             probe = timeouts.InterruptibleConnections.probe
             patch.setattr(
-                timeouts.InterruptibleConnections, "probe", lambda it, one, _: probe(it, one, 20)
+                timeouts.InterruptibleConnections,
+                "probe",
+                lambda self, session, _: probe(self, session, 20),
             )
             yield
 
@@ -218,7 +220,9 @@ def test_read_only_database_is_an_outage(consumer):
         mysql="START TRANSACTION READ ONLY",
         sqlite="PRAGMA query_only = ON",
     )
-    sa.event.listen(consumer.connect(), "begin", lambda it: it.exec_driver_sql(statement))
+    sa.event.listen(
+        consumer.connect(), "begin", lambda connection: connection.exec_driver_sql(statement)
+    )
 
     for _ in range(4):
         with pytest.raises(InboxUnavailableError, match=r"(?i)read.?only"):

@@ -99,7 +99,9 @@ def test_dead_letters_are_listed_oldest_first(operations):
 
     assert (first.id, first.aggregate_id, first.error, second.id) == ("b-1", "b", "no shelf", "a-1")
     assert first.at == operations.store.find("b-1").created_at
-    assert [one.id for one in operations.dead_letters(MessageFilter(error="LARGE"))] == ["c-1"]
+    assert [letter.id for letter in operations.dead_letters(MessageFilter(error="LARGE"))] == [
+        "c-1"
+    ]
     assert operations.dead_letters(MessageFilter(statuses=[OutboxStatus.SENT])) == []
     with pytest.raises(ValueError, match="window must be from one second per interval"):
         operations.activity(SECOND)
@@ -125,7 +127,7 @@ def test_errors_that_differ_only_in_ids_and_numbers_form_one_group():
 
     groups = group_by_error(attrs.evolve(letter, aggregate_id=a, error=e) for a, e in errors)
 
-    assert [(one.pattern, len(one.letters)) for one in groups] == [
+    assert [(group.pattern, len(group.letters)) for group in groups] == [
         ("* owes * at *", 3),
         ("S3Error: a bucket is missing", 1),
         ("Ec2Error: a bucket is missing", 1),

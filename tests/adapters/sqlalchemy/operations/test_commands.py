@@ -47,7 +47,11 @@ def app_option(shop, monkeypatch):
 
 
 def problems(app, check):
-    return "\n".join(f"{it.severity}: {it.problem}" for it in app.diagnose() if it.check == check)
+    return "\n".join(
+        f"{finding.severity}: {finding.problem}"
+        for finding in app.diagnose()
+        if finding.check == check
+    )
 
 
 @pytest.mark.parametrize(
@@ -138,12 +142,12 @@ def test_lookup_and_removal_do_not_rescan_the_backlog(shop, monkeypatch):
     sa.event.listen(sa.Engine, "before_cursor_execute", record)
     try:
         shop.app.subscribers.named("ship")
-        assert not any("durable_delivery" in one for one in statements)
+        assert not any("durable_delivery" in sql for sql in statements)
         assert shop.ship.remove(event_type="step") == 7
     finally:
         sa.event.remove(sa.Engine, "before_cursor_execute", record)
 
-    scans = [one for one in statements if "delivery.event_type" in one and "LIMIT" in one]
+    scans = [sql for sql in statements if "delivery.event_type" in sql and "LIMIT" in sql]
     assert len(scans) == 3  # six rows, one row, and the final check
 
 
@@ -157,13 +161,18 @@ def test_invalid_arguments_are_named(run, shop):
     shop.store_of("other")
     run("subscribers pause ship").assert_error(1, "pass --group")
     assert run("subscribers pause ship --group other").code == 0
-    assert [one["paused"] for one in run("status --json").json["subscribers"]] == [True, False]
+    assert [subscriber["paused"] for subscriber in run("status --json").json["subscribers"]] == [
+        True,
+        False,
+    ]
 
 
 def test_the_tables_are_created_only_on_request(cli):
     assert "durable" not in cli("schema --create").out
     assert cli("status --json").json["subscribers"] == []
-    assert cli("schema --create --durable --json").json["created"] == [one.name for one in TABLES]
+    assert cli("schema --create --durable --json").json["created"] == [
+        table.name for table in TABLES
+    ]
     assert "CREATE TABLE durable_queue" in cli("schema --dialect mysql --durable").out
 
 
@@ -218,7 +227,9 @@ def test_doctor_checks_the_pool_and_the_settings(new_engine, monkeypatch):
     @app.subscriber("ship", concurrency=8, delivery=Delivery.DELAYED, delay=HOUR)
     def ship(event: Step, session: orm.Session) -> None: ...
 
-    setting, pool = [one for one in app.diagnose() if one.check in ("settings", "subscribers")]
+    setting, pool = [
+        finding for finding in app.diagnose() if finding.check in ("settings", "subscribers")
+    ]
 
     assert "did you mean DURABLE_LEASE?" in setting.fix
     assert "may run 8 handlers" in pool.problem

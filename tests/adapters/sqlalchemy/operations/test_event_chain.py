@@ -69,7 +69,7 @@ def test_a_received_event_that_failed_is_found_in_its_own_group_only(shop):
 
 
 def test_the_scan_is_bounded_and_can_be_continued(store):
-    store.store([effect(one, "") for one in "abcdefg"])
+    store.store([effect(message_id, "") for message_id in "abcdefg"])
 
     def search(any_id="request", **options):
         return find_chain(store, None, any_id, max_rows=3, **options)
@@ -92,7 +92,7 @@ def test_cycles_unknown_causes_and_markup_need_no_durable_tables(store):
 
 
 def test_a_deep_chain_is_cut_with_a_notice(store):
-    store.store([effect(str(one + 1), str(one)) for one in range(1100)])
+    store.store([effect(str(number + 1), str(number)) for number in range(1100)])
 
     page = text_of(visitor_of(store).get("/chain?id=request"))
 

@@ -34,7 +34,7 @@ def operations(outbox):
 def claim(store, *names):
     """Store and claim messages whose names start with their aggregate's id, as in ``a-1``."""
     stored = store.store([a_message(name, of=name.partition("-")[0]) for name in names])
-    return store.claim([one.id for one in stored], lease=A_MINUTE)
+    return store.claim([row.id for row in stored], lease=A_MINUTE)
 
 
 def send(store, *names):
@@ -47,7 +47,7 @@ def fail(store, *names, error="refused"):
 
 def found(operations, **conditions):
     page = operations.search(MessageFilter(**conditions), limit=1000)
-    return [one.message.message_id for one in page.entries]
+    return [entry.message.message_id for entry in page.entries]
 
 
 def interrupt(_):
@@ -70,7 +70,10 @@ def test_status_names_the_blocked_aggregates_and_their_errors(operations, outbox
     assert (report.pending, report.processing, report.failed) == (8, 1, 2)
     assert 19 < report.oldest_unsent_age.total_seconds() < 60
     assert report.sent_per_second == 3 / 60
-    assert [(one.message_id, one.waiting, one.status, one.error) for one in report.blocked] == [
+    assert [
+        (blocked.message_id, blocked.waiting, blocked.status, blocked.error)
+        for blocked in report.blocked
+    ] == [
         ("b-1", 2, "FAILED", "too large"),
         ("a-1", 1, "FAILED", "no shelf"),
         ("c-1", 3, "PENDING", "timed out"),
@@ -132,7 +135,7 @@ def test_pages_cover_every_message_once(operations, newest_first):
     first = operations.search(limit=2, newest_first=newest_first)
     last = operations.search(limit=2, newest_first=newest_first, after_id=first.next_after_id)
 
-    seen = [one.message.message_id for one in first.entries + last.entries]
+    seen = [entry.message.message_id for entry in first.entries + last.entries]
     assert (seen, last.next_after_id) == (sorted(names, reverse=newest_first), None)
 
 
@@ -141,7 +144,7 @@ def test_a_message_comes_with_its_nearest_neighbors(operations):
 
     detail = operations.message("a-4", context=2)
 
-    assert [one.message.message_id for one in detail.timeline] == ["a-2", "a-3", "a-4", "a-5"]
+    assert [entry.message.message_id for entry in detail.timeline] == ["a-2", "a-3", "a-4", "a-5"]
     assert detail.entry.receipt == "receipt"
     assert operations.message("unknown") is None
 

@@ -29,7 +29,7 @@ def _no_wait_for_intakes(monkeypatch):
 
 
 def ids(entries):
-    return " ".join(one.message.message_id for one in entries)
+    return " ".join(entry.message.message_id for entry in entries)
 
 
 @on_every_database
@@ -43,13 +43,16 @@ def test_status_and_search_cover_only_their_own_group(shop):
     (status,) = shop.app.subscribers.status()
 
     assert (status.pending, status.failed, status.handled_per_second) == (4, 1, 1 / 60)
-    assert [(one.message_id, one.waiting) for one in status.blocked] == [("a2", 1), ("b1", 2)]
+    assert [(blocked.message_id, blocked.waiting) for blocked in status.blocked] == [
+        ("a2", 1),
+        ("b1", 2),
+    ]
     page = shop.ship.search(limit=4)
     assert ids(shop.ship.search(after_id=page.next_after_id).entries) == "a2 a3"
     assert ids(shop.ship.search(statuses=["PENDING"], newest_first=True).entries) == "a3 b3 b2"
     assert ids(shop.ship.search(MessageFilter(error="http")).entries) == "a2"
     assert ids(shop.ship.message("a2").timeline) == "a1 a2 a3"
-    assert [shop.ship.message(one) for one in ("z1", "a2 ", "\0")] == [None] * 3
+    assert [shop.ship.message(message_id) for message_id in ("z1", "a2 ", "\0")] == [None] * 3
 
 
 @on_every_database
@@ -66,7 +69,7 @@ def test_a_replay_resumes_in_order_and_keeps_the_fence(shop):
 
     assert batches == [2, 1]
     assert states(shop.engine) == [("PENDING", 0)] * 4 + [("RETRYING", 1)]
-    assert sorted(labels([one]) for one in claim(shop.store)) == ["a1 a2", "b1", "c1"]
+    assert sorted(labels([claimed]) for claimed in claim(shop.store)) == ["a1 a2", "b1", "c1"]
     with pytest.raises(ClaimLostError):
         shop.store.complete(stale.deliveries)
 

@@ -59,7 +59,9 @@ def test_the_commands_need_only_an_async_url(cli, app, database, driver, monkeyp
     assert cli("timers cancel --type durable.step --yes").out == "cancelled 2 timers\n"
     assert "as instructed" in cli("sagas list durable.trip --failing --status running").out
     shown = " ".join(cli("sagas show durable.trip k").out.split())
-    assert all(it in shown for it in ("state log later+\\x1b[2J", "TIMEOUT limit", "moved FAILED"))
+    assert all(
+        part in shown for part in ("state log later+\\x1b[2J", "TIMEOUT limit", "moved FAILED")
+    )
 
 
 def test_status_and_doctor_report_overdue_timers(run, app):
@@ -71,7 +73,7 @@ def test_status_and_doctor_report_overdue_timers(run, app):
 
     assert (run("status --check").code, run("status --json").json["timers"]["overdue"]) == (1, 1)
     text = " ".join(run("status").out.split())
-    assert all(one in text for one in ("overdue timers 1", "OLDEST durable.trip 1 0 0"))
+    assert all(part in text for part in ("overdue timers 1", "OLDEST durable.trip 1 0 0"))
     assert "consume role that declares saga durable.trip" in run("doctor").out
     (timer,) = run("sagas show durable.trip k --json").json["timers"]
     assert "timeout+echo" in run("timers show", timer["id"]).out
@@ -113,7 +115,9 @@ def test_doctor_finds_the_timers_that_cannot_fire(app, monkeypatch):
     make_overdue(app, "c", payload="{}", last_error="no label")
     change_timer(app, "limit", kind="TIMEOUT", event_type=Step.event_type)
 
-    found = [it.problem for it in app.diagnose() if it.check in ("timers", "decoding")]
+    found = [
+        finding.problem for finding in app.diagnose() if finding.check in ("timers", "decoding")
+    ]
 
     expected = ["no process fires", "ago: no label", "fire 2 EVENT timers of former"]
     expected += ["no longer handles it", "cannot fire 1 EVENT timer of durable.step"]

@@ -80,13 +80,13 @@ def test_timers_are_paged_and_filtered_across_kinds(app):
         make_overdue(app, name, kind="TIMEOUT", fire_at=None)
 
     def names(**where):
-        return "".join(one.name for one in app.timers.search(TimerFilter(**where)).entries)
+        return "".join(timer.name for timer in app.timers.search(TimerFilter(**where)).entries)
 
     entries = paged(app.timers.search)
-    assert "".join(one.name for one in entries) == names() == "efdabcg"
+    assert "".join(timer.name for timer in entries) == names() == "efdabcg"
     of_parcels = TimerFilter(aggregate_type="durable.parcel")
     assert paged(functools.partial(app.timers.search, of_parcels)) == entries
-    assert [one.state for one in entries[1:4]] == ["fired", "overdue", "waiting"]
+    assert [timer.state for timer in entries[1:4]] == ["fired", "overdue", "waiting"]
     assert (names(overdue=True), app.timers.backlog().overdue) == ("d", 1)
     assert (names(kind="TIMEOUT"), names(event_type="late")) == ("efb", "b")
     assert (
@@ -103,14 +103,19 @@ def test_an_operator_fires_and_cancels_timers_but_not_their_replacements(app, da
         remind(app, "abc")
         send(app, Begun, "later")
         idle(app)
-        ids = {one.name: one.id for one in app.timers.search().entries}
+        ids = {timer.name: timer.id for timer in app.timers.search().entries}
         yearly = app.timers.find(ids["yearly"]).entry
         remind(app, "c")
         assert '"a"' in app.timers.find(ids["a"]).payload
         assert app.timers.cancel([ids["b"], ids["c"], "\0", "x" * 999]) == 1
         assert app.timers.fire(ids.values()) == 3
         idle(app)
-    assert sorted(it.label for it in outbox_events(app)) == ["a", "later", "tick", "timeout+echo"]
+    assert sorted(event.label for event in outbox_events(app)) == [
+        "a",
+        "later",
+        "tick",
+        "timeout+echo",
+    ]
     assert (logs(database), timer_names(database)) == ({"k": "later timeout+echo"}, ["c", "yearly"])
     where = TimerFilter(aggregate_type=yearly.aggregate_type, aggregate_id="yearly")
     assert app.timers.search(where).entries == (yearly,)
@@ -127,14 +132,18 @@ def test_stuck_sagas_are_found_even_if_their_start_fails(app, database):
     change(database, TABLES.sagas, TABLES.sagas.c.saga_key == "b", status_at=past)
 
     def keys(*name, **where):
-        return "".join(it.key for it in paged(functools.partial(app.sagas.search, *name, **where)))
+        return "".join(
+            saga.key for saga in paged(functools.partial(app.sagas.search, *name, **where))
+        )
 
     assert (keys(), keys("durable.trip", failing=True), keys("other")) == ("bac", "ac", "")
     assert (keys(older_than=HOUR), keys(statuses=["COMPLETED"])) == ("b", "d")
-    assert [(it.running, it.waiting, it.failing) for it in app.sagas.summary()] == [(1, 1, 2)]
+    assert [(counts.running, counts.waiting, counts.failing) for counts in app.sagas.summary()] == [
+        (1, 1, 2)
+    ]
     stuck, early, unstarted, *unknown = (app.sagas.find("durable.trip", key) for key in "abcz\0")
-    assert (stuck.state["log"], [one.name for one in stuck.timers]) == ("later", ["limit"])
-    assert [one.message_id for one in stuck.failures] == [event.event_id]
+    assert (stuck.state["log"], [timer.name for timer in stuck.timers]) == ("later", ["limit"])
+    assert [failure.message_id for failure in stuck.failures] == [event.event_id]
     assert (early.state, early.timers[0].kind, early.entry.last_error) == (None, "EARLY", None)
     assert "as instructed" in unstarted.entry.last_error
     assert unknown == [None, None]

@@ -79,7 +79,7 @@ def parcels(engine: sa.Engine) -> sa.Engine:
 def put(engine: sa.Engine, *ids: int, **values: object) -> None:
     parcel = {"shelf": 0, "town": "Ulm", "sent_at": None, "weight": None} | values
     with engine.begin() as connection:
-        connection.execute(sa.insert(_parcel), [{"id": one} | parcel for one in ids])
+        connection.execute(sa.insert(_parcel), [{"id": id_} | parcel for id_ in ids])
 
 
 def by_id(statement: sa.Select[Any] | None = None) -> OrderedQuery[int]:
@@ -138,7 +138,7 @@ def test_scrolling_returns_each_stable_row_exactly_once(  # noqa: PLR0917  # hyp
             for values in new:
                 ever.append(free.pop())
                 connection.execute(sa.insert(_parcel), {"id": ever[-1]} | values)
-            doomed = [ever[one % len(ever)] for one in gone if ever]
+            doomed = [ever[index % len(ever)] for index in gone if ever]
             connection.execute(sa.delete(_parcel).where(_p.id.in_(doomed)))
             present.intersection_update(connection.scalars(sa.select(_p.id)))
 
@@ -164,8 +164,8 @@ def test_scrolling_returns_each_stable_row_exactly_once(  # noqa: PLR0917  # hyp
     assert present <= set(met)
     with parcels.connect() as connection:
         statement = sa.select(_p.id).order_by(*_ORDERS[number].order_by())
-        lasting = [one for one in connection.scalars(statement) if one in present]
-    assert [one for one in met if one in present] == lasting
+        lasting = [id_ for id_ in connection.scalars(statement) if id_ in present]
+    assert [id_ for id_ in met if id_ in present] == lasting
 
 
 def test_a_finished_scroll_continues_when_rows_are_added(parcels: sa.Engine) -> None:
@@ -190,7 +190,9 @@ def test_pages_are_numbered_and_counted(parcels: sa.Engine) -> None:
     put(parcels, *range(1, 8))
     query = by_id()
     with parcels.connect() as connection:
-        pages = [query.page(connection, PageRequest(number=one, size=3)) for one in (1, 2, 3, 4)]
+        pages = [
+            query.page(connection, PageRequest(number=number, size=3)) for number in (1, 2, 3, 4)
+        ]
 
     assert [page.rows for page in pages] == [(1, 2, 3), (4, 5, 6), (7,), ()]
     assert [page.has_next for page in pages] == [True, True, False, False]
@@ -221,7 +223,7 @@ def test_no_count_query_runs_unless_it_is_needed(parcels: sa.Engine) -> None:
         last = by_id().page(connection, PageRequest(number=2, size=2))
 
     assert (page.total, page.page_count, page.has_next, last.total) == (None, None, True, 3)
-    assert not [one for one in statements if "count" in one]
+    assert not [sql for sql in statements if "count" in sql]
 
 
 def test_a_where_clause_applies_to_one_request_only(
@@ -233,8 +235,8 @@ def test_a_where_clause_applies_to_one_request_only(
     in_ulm = sa.and_(_p.town == "Ulm", _p.id < 7)
     with parcels.connect() as connection:
         pages = [
-            query.page(connection, PageRequest(number=one, size=2), where=in_ulm)
-            for one in (1, 2, 3)
+            query.page(connection, PageRequest(number=number, size=2), where=in_ulm)
+            for number in (1, 2, 3)
         ]
         part = query.scroll(connection, limit=3, where=in_ulm)
         rest = query.scroll(connection, after=part.position, limit=3, where=in_ulm)

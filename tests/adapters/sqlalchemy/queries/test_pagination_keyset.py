@@ -45,7 +45,7 @@ _ALIAS = orm.aliased(_Seat)
 def test_order_by_follows_the_direction_of_each_key() -> None:
     order = Keyset([_o.placed_on.desc(), _o.paid_on.nulls_last(), _o.id.asc()])
 
-    assert [str(one) for one in order.order_by()] == [
+    assert [str(clause) for clause in order.order_by()] == [
         "orders.placed_on DESC",
         "orders.paid_on IS NULL",
         "orders.paid_on ASC",
@@ -56,7 +56,7 @@ def test_order_by_follows_the_direction_of_each_key() -> None:
 def test_nulls_first_is_rendered_portably() -> None:
     order = Keyset([_o.paid_on.desc().nulls_first(), _o.id])
 
-    assert [str(one) for one in order.order_by()][:2] == [
+    assert [str(clause) for clause in order.order_by()][:2] == [
         "orders.paid_on IS NULL DESC",
         "orders.paid_on DESC",
     ]

@@ -84,12 +84,14 @@ def test_the_latest_version_wins_in_any_arrival_order(
     written = []
     with views.begin() as connection:
         connection.execute(sa.delete(_summary))
-        for one in versions:
-            view = Summary("o1", f"of {one}")
-            written.append(summaries(connection).materialize(view, version=one))
+        for version in versions:
+            view = Summary("o1", f"of {version}")
+            written.append(summaries(connection).materialize(view, version=version))
 
-    latest = [max(versions[: one + 1]) for one in range(len(versions))]
-    assert written == [one == 0 or latest[one] > latest[one - 1] for one in range(len(versions))]
+    latest = [max(versions[: index + 1]) for index in range(len(versions))]
+    assert written == [
+        index == 0 or latest[index] > latest[index - 1] for index in range(len(versions))
+    ]
     assert rows(views) == [("o1", f"of {max(versions)}", max(versions))]
 
 
@@ -157,9 +159,9 @@ def test_a_database_failure_is_an_outbox_store_error() -> None:
     lost = sa.create_engine("sqlite://", poolclass=sa.NullPool)  # without the table
     with lost.connect() as connection:
         calls: list[Callable[[Summaries], object]] = [
-            lambda one: one.materialize(Summary("o1"), version=1),
-            lambda one: one.remove("o1"),
-            lambda one: one.version_of("o1"),
+            lambda projection: projection.materialize(Summary("o1"), version=1),
+            lambda projection: projection.remove("o1"),
+            lambda projection: projection.version_of("o1"),
         ]
         for call in calls:
             with pytest.raises(OutboxStoreError):

@@ -65,7 +65,7 @@ def costs_of(
         if name is not None and not is_many:
             driver_connection = connection.connection.driver_connection
             found = meter.plan(driver_connection, statement, parameters)
-            costs.indexes[name] |= {one.removeprefix(f"{table.name}_") for one in found}
+            costs.indexes[name] |= {index.removeprefix(f"{table.name}_") for index in found}
             meter.begin(driver_connection)
 
     def after(connection: sa.Connection, *arguments: Any) -> None:  # noqa: ANN401  # of the event

@@ -24,7 +24,7 @@ _BACKLOG = 100
 _MAX_ROWS_READ = 30
 _MAX_SQLITE_STEPS = 600  # a scan takes at least three for each row
 _BY_ID = (
-    "give_head_start",
+    "backdate",
     "lock_ids",
     "unclaimed",
     "park",

@@ -117,7 +117,7 @@ def test_on_mariadb_a_claim_does_not_rescan_confirmed_rows_for_each_row(
         third = store.claim_pending(batch_size=_DUE, lease=_A_MINUTE, confirmed_token=token)
 
     assert len(second) == _DUE
-    assert [one.message.message_id for one in third] == ["other"]
+    assert [row.message.message_id for row in third] == ["other"]
     assert costs.most["lock_due"] < 5 * _DUE
 
 

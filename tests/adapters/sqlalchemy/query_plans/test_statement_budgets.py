@@ -87,7 +87,7 @@ def application(database: BenchDatabase) -> Iterator[Application]:
 
 
 def _check(statements: list[str], budget: int) -> None:
-    numbered = "\n".join(f"{n}. {one}" for n, one in enumerate(statements, 1))
+    numbered = "\n".join(f"{n}. {sql}" for n, sql in enumerate(statements, 1))
     assert statements, "nothing was counted"
     assert len(statements) <= budget, f"{len(statements)} statements, not {budget}:\n{numbered}"
 
@@ -102,7 +102,7 @@ def _about_the_outbox(database: BenchDatabase, work: Callable[[], object]) -> li
     """Return the executed statements, except those on the orders table."""
     about_orders = (f"{database.orders.name} ", f"{database.orders.name}.")
     return [
-        one for one in _executed(database, work) if not any(words in one for words in about_orders)
+        sql for sql in _executed(database, work) if not any(words in sql for words in about_orders)
     ]
 
 

@@ -64,7 +64,7 @@ def _check_counts(
         assert len(seen) == (insert if size > 1 else insert_one)
         texts.setdefault("store" if size > 1 else "store one", set()).add(tuple(seen))
 
-        store.release([each.claim for each in stored if each.claim is not None])
+        store.release([row.claim for row in stored if row.claim is not None])
         with statements_of(database.engine) as seen:
             claimed = store.claim_pending(batch_size=1000, lease=A_MINUTE)
         assert len(claimed) == size
@@ -73,7 +73,7 @@ def _check_counts(
 
         store.release(claimed)
         with statements_of(database.engine) as seen:
-            claimed = store.claim([each.id for each in stored], lease=A_MINUTE)
+            claimed = store.claim([row.id for row in stored], lease=A_MINUTE)
         assert len(claimed) == size
         assert len(seen) == claim + begin
         texts.setdefault("claim", set()).add(tuple(seen))
@@ -89,7 +89,7 @@ def _check_counts(
                 assert settle(store, claimed) == size
             assert len(seen) == expected + begin
             texts.setdefault(verb, set()).add(tuple(seen))
-            store.replay([each.message.message_id for each in claimed])
+            store.replay([row.message.message_id for row in claimed])
             database.pass_time(A_MINUTE)
             held = store.claim_pending(batch_size=1000, lease=A_MINUTE)
             claimed = held or claimed
@@ -175,7 +175,7 @@ def _loops(plan: dict[str, object], index: str) -> int:
     inner = plan.get("Plans", [])
     assert isinstance(own, int)
     assert isinstance(inner, list)
-    return max([own, *(_loops(each, index) for each in inner)])
+    return max([own, *(_loops(child, index) for child in inner)])
 
 
 @pytest.mark.service("mariadb")
@@ -201,7 +201,7 @@ def test_a_second_claimer_gets_other_rows_on_mariadb(mariadb: OutboxDatabase) ->
         statement = outbox_dialect(mariadb.table, connection.dialect).statements.lock_due
         first = {row[0] for row in statement.execute(connection, {"limit": 5, "confirmed": ""})}
 
-        second = {each.id for each in store.claim_pending(batch_size=5, lease=A_MINUTE)}
+        second = {row.id for row in store.claim_pending(batch_size=5, lease=A_MINUTE)}
 
         connection.rollback()
     assert len(first) == len(second) == 5

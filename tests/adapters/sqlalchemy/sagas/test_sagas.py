@@ -206,7 +206,7 @@ def test_a_timeout_keeps_its_context_and_is_not_published(new_engine, database, 
         eventually(lambda: seen)
         idle(app)
     assert seen == [(Echo, cause.event_id, "acme")]
-    assert [type(one) for one in outbox_events(app)] == [kind, Begun, Echo]
+    assert [type(event) for event in outbox_events(app)] == [kind, Begun, Echo]
     assert "subscriber 'other' will not receive the durable.timed-out" in caplog.text
     assert not timer_names(database)
 
@@ -219,7 +219,7 @@ def test_a_failure_rolls_back_state_events_and_timers(app, database):
         idle(app)
     assert (logs(database), timer_names(database)) == ({"k": "later"}, ["limit"])
     assert (instances(database), len(outbox_events(app))) == ([("RUNNING", 1, 0)], 2)
-    assert [one[1:] for one in dead_letters(database)] == [("k", "ValueError: as instructed")]
+    assert [letter[1:] for letter in dead_letters(database)] == [("k", "ValueError: as instructed")]
 
 
 @pytest.mark.parametrize("key", [None, "", "longer than its column", "a\u202eb"])
@@ -249,7 +249,7 @@ def test_a_purged_instance_does_not_start_again(app, database):
     past = dt.datetime.now(dt.UTC) - 31 * 24 * HOUR
     change(database, TABLES.sagas, status_at=past, updated_at=past)
     with app:
-        eventually(lambda: [one[0] for one in instances(database)] == ["RUNNING", "WAITING"])
+        eventually(lambda: [row[0] for row in instances(database)] == ["RUNNING", "WAITING"])
         send(app, Begun, "again")
         idle(app)
     assert logs(database)["k"] == "end"
@@ -364,7 +364,7 @@ def test_the_saga_of_a_router_runs_on_an_async_engine(app, database):
 def test_a_timeout_needs_no_topic(new_engine, caplog, topic):
     class Topics:
         def resolve(self, event_type, **_):
-            return {one.event_type: "shop" for one in EVENTS[:-1]}[event_type]
+            return {event_class.event_type: "shop" for event_class in EVENTS[:-1]}[event_type]
 
     (router := Router()).saga(Trip, topic=topic)
     arguments = {"broker": "redis://127.0.0.1:1", "topic": Topics(), "group": "shop"}

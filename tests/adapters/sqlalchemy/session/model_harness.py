@@ -87,7 +87,9 @@ class SessionGround(RuleBasedStateMachine):
         id_ = f"t{number}"
         session = self._session
         with session.no_autoflush:
-            pending = [one for one in session.new if isinstance(one, Tally) and one.id == id_]
+            pending = [
+                tally for tally in session.new if isinstance(tally, Tally) and tally.id == id_
+            ]
             found = pending[0] if pending else session.get(Tally, id_)
             if found is not None:
                 assert found.marks[0].quantity >= 0
@@ -98,7 +100,7 @@ class SessionGround(RuleBasedStateMachine):
     def _is_here(self, id_: str) -> bool:
         keys = identity_key(Tally, id_), identity_key(Mark, f"{id_}-1")
         identities = self._session.identity_map
-        pending = {one.id for one in self._session.new if isinstance(one, Tally)}
+        pending = {tally.id for tally in self._session.new if isinstance(tally, Tally)}
         return id_ in pending or any(key in identities for key in keys)
 
     def _savepoint_is_rolled_back(self, level: int) -> None:
@@ -130,7 +132,7 @@ class SessionGround(RuleBasedStateMachine):
 
     def _close(self) -> None:
         view = self.story.view
-        pending = {id_: one for id_, one in view.members.items() if one.is_new}
+        pending = {id_: member for id_, member in view.members.items() if member.is_new}
         self._session.close()
         self._keep_new(pending)
         if self.how in WITHOUT_SAVEPOINT:
@@ -194,14 +196,14 @@ class SessionGround(RuleBasedStateMachine):
         assert len(places) == len(expected.places)
         records = [json.loads(row.payload)["what"] for row in stored if row[0] == "test.job"]
         assert records == expected.records
-        announced = [one for stored_rows, _ in eager.announced for one in stored_rows]
+        announced = [row for stored_rows, _ in eager.announced for row in stored_rows]
         assert (
-            Multiset(json.loads(one.message.payload)["what"] for one in announced)
+            Multiset(json.loads(row.message.payload)["what"] for row in announced)
             == expected.announced
         )
         ended = [reservation for _, reservation in eager.announced] + eager.cancelled
         assert len(ended) == len(eager.reserved)
-        assert all(one in ended for one in eager.reserved)
+        assert all(reservation in ended for reservation in eager.reserved)
 
 
 _ROWS = (

@@ -86,7 +86,7 @@ class View:
 
     def flush(self, *, is_forced: bool = False) -> None:
         """Write the changed aggregates and those with events. Without any change, write nothing."""
-        if is_forced or any(one.is_new or one.is_dirty for one in self.members.values()):
+        if is_forced or any(member.is_new or member.is_dirty for member in self.members.values()):
             for id_, member in self.members.items():
                 self._flush(id_, member)
         for member in self.members.values():
@@ -138,15 +138,17 @@ class View:
     def stored(self) -> list[Place]:
         """Return what the commit has to store of aggregates."""
         flushed = [
-            place for id_, one in self.members.items() for place in self._placed(id_, one.events)
+            place
+            for id_, member in self.members.items()
+            for place in self._placed(id_, member.events)
         ]
         return self.left + flushed
 
     @property
     def is_unstored(self) -> bool:
         """Whether something that is written has events that wait for the commit."""
-        written = [one for one in self.members.values() if one.written is not None]
-        return bool(self.left or self.records or any(one.events for one in written))
+        written = [member for member in self.members.values() if member.written is not None]
+        return bool(self.left or self.records or any(member.events for member in written))
 
     def _flush(self, id_: str, member: Member) -> None:
         row = self.rows.setdefault(id_, Values())
@@ -237,4 +239,4 @@ class Transaction:
 
 def _made(view: View, *, before: dict[str, Values]) -> dict[str, Member]:
     members = view.members.items()
-    return {id_: one for id_, one in members if one.is_made and id_ not in before}
+    return {id_: member for id_, member in members if member.is_made and id_ not in before}

@@ -51,8 +51,8 @@ def store_of(outbox, mode, **options):
 def rows(store):
     """Return the message id and state of each row, in id order."""
     return [
-        (one.message.message_id, "unconfirmed" if one.is_unconfirmed else one.status)
-        for one in OutboxOperations(store).search().entries
+        (entry.message.message_id, "unconfirmed" if entry.is_unconfirmed else entry.status)
+        for entry in OutboxOperations(store).search().entries
     ]
 
 
@@ -66,7 +66,7 @@ def claim(store):
 
 def relay_check(store, config=None):
     results = DatabaseChecks(store, config=config).run(skip=set(CHECKS) - {"relay"})
-    return [finding for one in results for finding in one.findings]
+    return [finding for result in results for finding in result.findings]
 
 
 def test_an_unconfirmed_row_is_not_backlog_and_is_purged_only_after_its_confirmation(outbox):
@@ -78,7 +78,7 @@ def test_an_unconfirmed_row_is_not_backlog_and_is_purged_only_after_its_confirma
     backlog = store.backlog()
     assert (backlog.pending, backlog.oldest_unsent_age, backlog.unconfirmed) == (0, ZERO, 3)
     assert ZERO < backlog.oldest_unconfirmed_age < dt.timedelta(minutes=2)
-    assert [store.find(one.message_id).message for one in messages] == messages
+    assert [store.find(message.message_id).message for message in messages] == messages
     assert store.purge(older_than=ZERO) == 0
 
     first, second, third = store.cdc.waiting_ids()
@@ -127,7 +127,7 @@ def test_a_relay_waits_for_the_release_and_then_sends_in_order(outbox):
     assert "cdc release" in relay_check(store, OutboxRelayConfig())[0].fix
 
     assert store.cdc.release() == 2
-    assert [one.message.message_id for one in claim(store)] == ["a", "b", "c"]
+    assert [row.message.message_id for row in claim(store)] == ["a", "b", "c"]
 
 
 def test_a_running_relay_stops_once_it_has_measured_an_unconfirmed_row(outbox):
@@ -165,7 +165,9 @@ def test_rows_of_other_modes_are_in_the_snapshot_and_confirmed_except_dead_lette
     columns = outbox.table.c
     snapshot = sa.select(columns.message_id).where(sa.text(store.cdc.snapshot_condition))
 
-    found = store.cdc.read(lambda it: it.scalars(snapshot.order_by(columns.id)).all())
+    found = store.cdc.read(
+        lambda connection: connection.scalars(snapshot.order_by(columns.id)).all()
+    )
 
     assert found == ["dead", "claimed", "pending", "new"]
     assert confirm_all(store) == 3
@@ -184,7 +186,7 @@ def test_resent_rows_are_inserted_again_in_order_instead_of_being_confirmed(outb
 
     assert rows(store) == [(name, "unconfirmed") for name in "abc"]
     assert min(store.cdc.waiting_ids()) > old[-1].id
-    assert store.cdc.confirm([one.id for one in old]) == 0
+    assert store.cdc.confirm([row.id for row in old]) == 0
     assert confirm_all(store) == 3
 
 
@@ -218,7 +220,7 @@ def test_a_resent_row_that_is_too_large_becomes_a_dead_letter(outbox):
     relay, store = outbox.store(), store_of(outbox, "cdc", largest_record_bytes=2000)
     relay.store([a_message("large", payload=b'"%s"' % (b"x" * 1000)), a_message("small", of="2")])
     assert store.cdc.oversized_ids() == ["large"]
-    relay.mark_sent([Delivered(claimed=one, receipt="") for one in claim(relay)])
+    relay.mark_sent([Delivered(claimed=row, receipt="") for row in claim(relay)])
     OutboxOperations(store).resend(since=LONG_AGO)
 
     confirm_all(store)
@@ -235,7 +237,7 @@ def test_operations_do_not_take_the_mark_for_a_time(outbox):
     status = operations.status()
 
     assert (status.pending, status.sent_per_second, status.unconfirmed) == (0, 0, 1)
-    assert sum(one.sent for one in operations.activity(intervals=2)) == 0
+    assert sum(interval.sent for interval in operations.activity(intervals=2)) == 0
     assert operations.count(MessageFilter(sent_since=LONG_AGO)) == 0
     assert operations.count(MessageFilter(only_unconfirmed=True)) == 1
     assert operations.resend(since=LONG_AGO, until=operations.database_time()) == 0
@@ -270,7 +272,9 @@ def test_only_confirmed_rows_are_archived(outbox):
 
         store.purge(older_than=ZERO)
 
-        assert store.cdc.read(lambda it: it.scalars(sa.select(archive.c.message_id)).all()) == ["a"]
+        assert store.cdc.read(
+            lambda connection: connection.scalars(sa.select(archive.c.message_id)).all()
+        ) == ["a"]
     finally:
         archive.drop(outbox.engine)
 
@@ -311,7 +315,7 @@ def test_confirmed_rows_are_not_read_even_with_statistics_from_an_outage(outbox)
     with costs_of(outbox.engine, outbox.table, meter, statements=sql) as costs:
         store.cdc.lag()
         store.cdc.confirmable_ids(["absent"])
-        store.cdc.store_again([one.id for one in store.cdc.waiting(store.cdc.waiting_ids())])
+        store.cdc.store_again([row.id for row in store.cdc.waiting(store.cdc.waiting_ids())])
         store.cdc.release()
         store.cdc.check_released()
         store.cdc.confirm([0, *store.cdc.waiting_ids()])

@@ -93,8 +93,10 @@ def test_a_row_committed_during_a_claim_by_id_is_not_overtaken(
 @pytest.fixture(params=databases.EVERY_DATABASE)
 def store(request, tmp_path):
     make = getattr(databases, f"{request.param}_engine")
-    with databases.outbox_database(make(tmp_path) if request.param == "sqlite" else make()) as one:
-        yield one.store()
+    with databases.outbox_database(
+        make(tmp_path) if request.param == "sqlite" else make()
+    ) as database:
+        yield database.store()
 
 
 def sized(size):
@@ -113,7 +115,7 @@ def test_a_batch_ends_with_the_message_that_reaches_the_limit(store):
 
     rounds = [relay.run_once() for _ in range(3)]
 
-    assert [(one.sent, one.full) for one in rounds] == [(3, True), (1, True), (1, False)]
+    assert [(result.sent, result.full) for result in rounds] == [(3, True), (1, True), (1, False)]
     assert relay.publisher.delivered == messages
 
 
@@ -149,8 +151,8 @@ def _spoil(outbox: OutboxDatabase, message_id: str, **columns: object) -> None:
 
 def _send(store: SqlAlchemyOutboxStore) -> list[str]:
     claimed = store.claim_pending(batch_size=10, lease=_A_MINUTE)
-    store.mark_sent([Delivered(claimed=one, receipt="") for one in claimed])
-    return [one.message.message_id for one in claimed]
+    store.mark_sent([Delivered(claimed=row, receipt="") for row in claimed])
+    return [row.message.message_id for row in claimed]
 
 
 @pytest.mark.parametrize(
@@ -206,7 +208,7 @@ def test_a_claim_continues_after_an_unreadable_row(outbox: OutboxDatabase) -> No
 
     claimed = store.claim_pending(batch_size=1, lease=_A_MINUTE)
 
-    assert [one.message.message_id for one in claimed] == ["b1"]
+    assert [row.message.message_id for row in claimed] == ["b1"]
     entry = store.find("a1")
     assert entry is not None
     assert entry.status is OutboxStatus.FAILED
@@ -275,7 +277,9 @@ def test_rows_skipped_by_resuming_are_not_limited_to_one_batch(long_backlog, kin
     claimed = long_backlog.claim_pending(batch_size=9, lease=lease)  # m3 and m4, by resuming
     if kind == "retry":
         now = dt.timedelta()
-        long_backlog.retry_later([FailedTry(claimed=it, error="x", retry_in=now) for it in claimed])
+        long_backlog.retry_later(
+            [FailedTry(claimed=row, error="x", retry_in=now) for row in claimed]
+        )
     long_backlog.store([a_message("new", of="e")])
     long_backlog.claim([long_backlog.find("late").id], lease=A_MINUTE)
 
@@ -323,6 +327,8 @@ def test_a_claim_that_locked_only_blocked_rows_is_repeated(monkeypatch):
         store, table, take = database.store(), database.table, claims.Claimer._take
         store.store([a_message(f"a{n}", of="a", version=n) for n in (1, 2)])
         other.execute(sa.select(table.c.id).where(table.c.message_id == "a1").with_for_update())
-        monkeypatch.setattr(claims.Claimer, "_take", lambda *it: (take(*it), other.rollback())[0])
+        monkeypatch.setattr(
+            claims.Claimer, "_take", lambda *args: (take(*args), other.rollback())[0]
+        )
 
         assert _claim_one(store) == ["a1"]

@@ -228,7 +228,9 @@ def test_tenants_share_an_outbox_that_names_its_schema(engine):
 @contextlib.contextmanager
 def routing(primary, *writing_statements):
     replica = sa.create_engine(primary.url)
-    sa.event.listen(replica, "begin", lambda it: it.exec_driver_sql("SET TRANSACTION READ ONLY"))
+    sa.event.listen(
+        replica, "begin", lambda connection: connection.exec_driver_sql("SET TRANSACTION READ ONLY")
+    )
 
     class RoutingSession(orm.Session):
         def get_bind(self, mapper=None, clause=None, **_):

@@ -54,7 +54,7 @@ def test_the_store_raises_if_a_trigger_drops_a_row(name: str, tmp_path: Path) ->
 
         for messages in (["m0", "m1", "m2"], ["m1"]):
             with pytest.raises(OutboxSchemaError, match=f"1 of {len(messages)} .*'m1'.*trigger"):
-                store.store([a_message(one) for one in messages])
+                store.store([a_message(message_id) for message_id in messages])
 
         assert store.backlog().pending == 0
         assert len(store.store([a_message("m0"), a_message("m2")])) == 2

@@ -101,7 +101,7 @@ def test_a_row_being_parked_is_unparked_when_its_dead_letter_is_resolved(
 
     store.tidy()
 
-    assert [one.result(_DEADLINE_SECONDS) for one in going] == [1]
+    assert [future.result(_DEADLINE_SECONDS) for future in going] == [1]
     assert "newcomer" in _sendable(store)
 
 

@@ -73,8 +73,10 @@ def _short_waits(monkeypatch):
 @pytest.fixture
 def writer(outbox):
     outbox.clear()
-    with contextlib.closing(SqlAlchemyOutboxStore(outbox.engine, outbox.table, notify=True)) as it:
-        yield it
+    with contextlib.closing(
+        SqlAlchemyOutboxStore(outbox.engine, outbox.table, notify=True)
+    ) as store:
+        yield store
 
 
 @contextlib.contextmanager
@@ -102,7 +104,7 @@ def spy(store):
     url = store.engine.url.set(drivername="postgresql").render_as_string(hide_password=False)
     with psycopg.connect(url, autocommit=True) as connection:
         payloads = []
-        connection.add_notify_handler(lambda one: payloads.append(one.payload))
+        connection.add_notify_handler(lambda notification: payloads.append(notification.payload))
         connection.execute(f"LISTEN {channel}")
 
         def count():
@@ -123,9 +125,11 @@ def await_listening(wakes, since=0):
 def test_a_commit_wakes_a_sleeping_relay(outbox, writer, monkeypatch):
     publisher, wakes, polled = Publisher(), [], []
     wake, next_due_in = OutboxRelay.wake, SqlAlchemyOutboxStore.next_due_in
-    monkeypatch.setattr(OutboxRelay, "wake", lambda it: (wake(it), wakes.append(None)))
+    monkeypatch.setattr(OutboxRelay, "wake", lambda self: (wake(self), wakes.append(None)))
     monkeypatch.setattr(
-        SqlAlchemyOutboxStore, "next_due_in", lambda it: (polled.append(None), next_due_in(it))[1]
+        SqlAlchemyOutboxStore,
+        "next_due_in",
+        lambda self: (polled.append(None), next_due_in(self))[1],
     )
     with (
         store_on("psycopg", outbox.table) as store,
@@ -137,7 +141,9 @@ def test_a_commit_wakes_a_sleeping_relay(outbox, writer, monkeypatch):
             writer.store([a_message(of=str(number))])
             eventually(lambda number=number: len(publisher.sent) == number and polled)
 
-    assert "outbox-listener" not in [one.name for one in threading.enumerate() if one.is_alive()]
+    assert "outbox-listener" not in [
+        thread.name for thread in threading.enumerate() if thread.is_alive()
+    ]
 
 
 @pytest.mark.parametrize("driver", DRIVERS)
@@ -161,7 +167,7 @@ def test_each_driver_notifies_listens_and_reconnects(outbox, writer, driver, cap
 
 
 @pytest.mark.parametrize(
-    "driver", ["psycopg", *(pytest.param(one, marks=pytest.mark.slow) for one in DRIVERS[1:])]
+    "driver", ["psycopg", *(pytest.param(driver, marks=pytest.mark.slow) for driver in DRIVERS[1:])]
 )
 def test_a_silent_connection_is_replaced(outbox, driver, monkeypatch, caplog):
     monkeypatch.setattr(listener, "_PROBE_AFTER_SECONDS", 0.05)
@@ -224,7 +230,7 @@ def test_resolving_a_dead_letter_notifies(outbox, writer, action):
 
 def test_notifications_do_not_end_the_backoff_of_a_broker_outage(outbox, writer, monkeypatch):
     publisher, wakes, wake = Publisher(), [], OutboxRelay.wake
-    monkeypatch.setattr(OutboxRelay, "wake", lambda it: (wake(it), wakes.append(None)))
+    monkeypatch.setattr(OutboxRelay, "wake", lambda self: (wake(self), wakes.append(None)))
     health = BrokerHealth(monotonic=lambda: 0.0)  # the next probe is never due
     health.failed("id", BrokerUnavailableError("id", "topic", "down"))
 
@@ -245,7 +251,7 @@ def test_a_table_has_one_short_channel_however_it_is_named(outbox):
         connection.execute(sa.schema.CreateSchema(schema))
         for table in (named, plain):
             table.create(connection)
-        in_schema, in_public = (channel_of(one, connection) for one in (named, plain))
+        in_schema, in_public = (channel_of(table, connection) for table in (named, plain))
         public = outbox_table(sa.MetaData(), outbox.table.name, schema="public")
         documented = f"SELECT 'outbox_' || '{outbox.table.name}'::regclass::oid"
         assert channel_of(public, connection) == connection.scalar(sa.text(documented))
@@ -324,7 +330,7 @@ def test_the_setting_makes_sessions_of_any_engine_notify(tmp_path):
 
 def test_an_engine_notifies_although_it_shares_its_id_with_a_collected_one(outbox, monkeypatch):
     contains = sa.event.contains  # it goes by id(), so it can be wrong in this way
-    monkeypatch.setattr(sa.event, "contains", lambda *it: it[1] == "checkin" or contains(*it))
+    monkeypatch.setattr(sa.event, "contains", lambda *args: args[1] == "checkin" or contains(*args))
     with store_on("psycopg", outbox.table) as store, spy(store) as count:
         store.store([a_message()])
 

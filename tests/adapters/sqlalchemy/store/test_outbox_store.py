@@ -84,7 +84,7 @@ def test_an_expired_row_waits_for_an_older_row_that_is_due_later(
     store.store([a_message("m0"), a_message("m1"), a_message("other", of="2")])
     claimed = store.claim_pending(batch_size=9, lease=A_MINUTE)
     database.pass_time(AN_HOUR)
-    store.release([each for each in claimed if each.message.message_id != "m1"])
+    store.release([row for row in claimed if row.message.message_id != "m1"])
     _set(database, "m0", due_at=dt.datetime.now(dt.UTC) + AN_HOUR)
 
     taken = [message_ids(store.claim_pending(batch_size=9, lease=A_MINUTE)) for _ in range(2)]
@@ -224,7 +224,7 @@ def test_nothing_waits_for_a_slow_transaction(database: OutboxDatabase) -> None:
         store.backlog()
         store.list_failed()
         store.next_due_in()
-        assert len(store.claim([each.id for each in claimed], lease=A_MINUTE)) == 2
+        assert len(store.claim([row.id for row in claimed], lease=A_MINUTE)) == 2
 
 
 def test_concurrent_purges_and_a_writer_do_not_interfere(database: OutboxDatabase) -> None:
@@ -279,10 +279,10 @@ def test_results_are_not_written_concurrently_with_claims_on_a_single_connection
     pool: type[sa.Pool],
 ) -> None:
     several = postgresql_engine()
-    one = sa.create_engine(several.url, poolclass=pool)
+    single = sa.create_engine(several.url, poolclass=pool)
 
     assert SqlAlchemyOutboxStore(several).settles_beside_claims
-    assert not SqlAlchemyOutboxStore(one).settles_beside_claims
+    assert not SqlAlchemyOutboxStore(single).settles_beside_claims
 
 
 @pytest.mark.service("postgresql")
@@ -346,10 +346,10 @@ def test_claim_on_insert_depends_on_the_isolation_level_on_postgresql(
 def test_serializable_transactions_get_no_conflicts_from_the_outbox() -> None:
     with outbox_database(postgresql_engine("SERIALIZABLE")) as database:
         store = database.store()
-        with database.engine.begin() as one, database.engine.begin() as other:
-            for connection in (one, other):
+        with database.engine.begin() as first, database.engine.begin() as other:
+            for connection in (first, other):
                 connection.exec_driver_sql("SELECT 1")
-            for number, connection in enumerate((one, other)):
+            for number, connection in enumerate((first, other)):
                 store.store_in(connection, [a_message(of=str(number))], a_reservation())
 
         assert store.backlog().pending == 2

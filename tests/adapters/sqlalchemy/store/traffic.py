@@ -101,12 +101,12 @@ class Traffic:
     def _write(self, chance: random.Random) -> None:
         while self.stored < self.events and time.monotonic() < self._end:
             stored = self._commit(chance)
-            owned = [each.claim for each in stored if each.claim is not None]
+            owned = [row.claim for row in stored if row.claim is not None]
             with self._lock:
                 self.stored += len(stored)
                 self.born_owned += len(owned)
             self._deliver(owned, chance)
-            self._push_the_rest([each.id for each in stored if each.claim is None], chance)
+            self._push_the_rest([row.id for row in stored if row.claim is None], chance)
 
     def _commit(self, chance: random.Random) -> list[StoredMessage]:
         key, number = chance.randrange(_HOT_AGGREGATES), chance.choice((1, 1, 2))
@@ -136,7 +136,7 @@ class Traffic:
             time.sleep(pause)
             claimed = self.store.claim(ids, lease=_LEASE)
             self._deliver(claimed, chance)
-            ids = [each for each in ids if each not in {one.id for one in claimed}]
+            ids = [row_id for row_id in ids if row_id not in {row.id for row in claimed}]
 
     def _relay(self, chance: random.Random, writers: Sequence[Future[None]]) -> None:
         for tick in itertools.count():
@@ -144,7 +144,7 @@ class Traffic:
             self._deliver(claimed, chance)
             if claimed:
                 continue
-            is_over = all(each.done() for each in writers) and self.broker.taken >= self.stored
+            is_over = all(writer.done() for writer in writers) and self.broker.taken >= self.stored
             if is_over or time.monotonic() > self._end:
                 return
             if tick % 20 == 0:
@@ -156,16 +156,16 @@ class Traffic:
         lost: list[ClaimedMessage] = []
         untried: list[ClaimedMessage] = []
         broken: set[str] = set()
-        for each in sorted(claimed, key=lambda one: one.id):
-            lane = each.message.aggregate_id
-            if lane in broken or time.monotonic() > each.deadline - 0.05:
+        for row in sorted(claimed, key=lambda row: row.id):
+            lane = row.message.aggregate_id
+            if lane in broken or time.monotonic() > row.deadline - 0.05:
                 broken.add(lane)
-                untried.append(each)
-            elif self.broker.takes(each.message, chance):
-                sent.append(each)
+                untried.append(row)
+            elif self.broker.takes(row.message, chance):
+                sent.append(row)
             else:
                 broken.add(lane)
-                lost.append(each)
+                lost.append(row)
         settled = self.store.mark_sent(delivered(*sent))
         settled += self.store.retry_later(failed(*lost, retry_in=dt.timedelta(milliseconds=30)))
         settled += self.store.release(untried)

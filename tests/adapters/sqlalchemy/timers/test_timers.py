@@ -56,7 +56,7 @@ def fired(app):
     make_due(app.engine)
     with app.engine.begin() as connection:
         fire(app, connection)
-    return sorted(one.label for one in outbox_events(app))
+    return sorted(event.label for event in outbox_events(app))
 
 
 @on_every_database
@@ -152,7 +152,7 @@ def test_a_relay_skips_the_timers_of_another_until_that_one_crashes(app, databas
     add(app, "a", "b")
     make_due(database)
     with app.engine.connect() as crashing, app.engine.connect() as other:
-        assert [len(fire(app, one)) for one in (crashing, other)] == [2, 0]
+        assert [len(fire(app, relay)) for relay in (crashing, other)] == [2, 0]
         crashing.invalidate()
     assert fired(app) == fired(app) == ["a", "b"]
 
@@ -235,7 +235,7 @@ def test_a_relay_that_runs_once_delivers_the_due_timers(app):
     app.subscriber("log", event_type=Step)(seen.append)
     add(app, "a", after=-HOUR)
     assert RelayService(application=app.relay_application()).run_once() == 0
-    assert [one.label for one in seen] == ["a"]
+    assert [event.label for event in seen] == ["a"]
 
 
 @pytest.mark.parametrize(

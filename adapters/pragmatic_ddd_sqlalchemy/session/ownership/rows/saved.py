@@ -5,7 +5,7 @@ and column types a second time, and would not know the rows of other tables.
 
 A copy is rarely needed. If it cannot be made, the deletion proceeds, and only a restoration fails.
 
-That happens if the rows exceed the limits in ``allowance``, if the user cannot read and lock all of
+That happens if the rows exceed what ``limits`` allows, if the user cannot read and lock all of
 them, or if the database has a column or a cascading table that the ``MetaData`` lacks. On SQLite, a
 restoration also fails if a new row has taken the id, which ``sqlite_autoincrement=True`` prevents.
 """
@@ -20,8 +20,8 @@ from sqlalchemy.orm import Mapper, Session, SessionTransaction, attributes
 
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
-from pragmatic_ddd_sqlalchemy.session.ownership.rows.allowance import MAX_ROWS, Allowance, CopyError
 from pragmatic_ddd_sqlalchemy.session.ownership.rows.catalog import Catalog, Effect
+from pragmatic_ddd_sqlalchemy.session.ownership.rows.limits import MAX_ROWS, CopyError, MemoryBudget
 from pragmatic_ddd_sqlalchemy.session.ownership.rows.statements import (
     Row,
     RowId,
@@ -66,7 +66,7 @@ class SavedRows:
     """The rows that the flushes of one transaction have deleted."""
 
     catalog: Catalog
-    _allowance: Allowance = attrs.field(factory=Allowance)
+    _budget: MemoryBudget = attrs.field(factory=MemoryBudget)
     _copies: dict[State, _Copy] = attrs.field(factory=dict)
     # The objects that a row needs: its own, or those whose deletion has removed it.
     _needs: dict[RowId, set[State]] = attrs.field(factory=lambda: defaultdict(set))
@@ -158,7 +158,7 @@ class SavedRows:
             self._check_can_copy(connection, table)
             if not is_loaded:
                 conditions = in_batches(key_columns(table, mapper), keys)
-                self._allowance.reserve(connection, table, conditions, max_rows=len(keys))
+                self._budget.reserve(connection, table, conditions, max_rows=len(keys))
             rows = list(read_objects(connection, table, states))
             for state, row in rows:
                 self._copies[state].rows.append(row)
@@ -199,7 +199,7 @@ class SavedRows:
         conditions = in_batches(stored_columns, list(owners))
         max_rows = MAX_ROWS + sum(own_table is table for own_table, _ in own_rows)
         self._check_can_copy(connection, table)
-        if not self._allowance.reserve(connection, table, conditions, max_rows):
+        if not self._budget.reserve(connection, table, conditions, max_rows):
             return []
         found = []
         for row in read_rows(connection, table, stored_columns, owners):

@@ -46,7 +46,7 @@ def test_claiming_and_marking_an_outbox_row(proxy, database, driver):
     table = Base.metadata.tables["outbox_message"]
 
     def send(stored):
-        (claimed,) = store.internals.claim_lone(stored, lease=A_MINUTE)
+        (claimed,) = store.internals.claim_single(stored, lease=A_MINUTE)
         assert store.mark_sent([Delivered(claimed=claimed, receipt="ok")]) == 1
 
     with contextlib.closing(SqlAlchemyOutboxStore(engine, table, separate_pool=True)) as store:

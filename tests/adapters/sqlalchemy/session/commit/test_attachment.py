@@ -54,7 +54,7 @@ def test_a_session_subclass_stores_events_and_its_base_class_does_not(shop):
     place(Own(shop.engine), "o1")
     place(Session(shop.engine), "o2")
 
-    assert [one[:2] for one in shop.places()] == [("order.placed", "o1")]
+    assert [place[:2] for place in shop.places()] == [("order.placed", "o1")]
 
 
 def _own_async_class(engine):
@@ -213,7 +213,7 @@ def test_other_engines_and_sessions_that_opt_out_keep_their_events(shop, tmp_pat
 def test_a_commit_listener_added_after_the_engine_was_attached_may_raise_events(shop):
     shop.outbox.attach(shop.engine)
     sessions = sessionmaker(shop.engine)
-    sa.event.listen(sessions, "before_commit", lambda one: one.get_one(Order, "o1").pay())
+    sa.event.listen(sessions, "before_commit", lambda session: session.get_one(Order, "o1").pay())
 
     place(sessions())
 

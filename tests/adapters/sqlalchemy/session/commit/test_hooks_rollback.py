@@ -302,7 +302,7 @@ def test_a_session_that_has_ended_holds_no_aggregate(shop: Shop) -> None:
     session.rollback()
     gc.collect()
 
-    assert [one() for one in gone] == [None, None, None]
+    assert [reference() for reference in gone] == [None, None, None]
     session.close()
 
 

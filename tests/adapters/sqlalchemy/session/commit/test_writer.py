@@ -38,7 +38,7 @@ def test_the_stored_rows_and_their_reservation_are_announced(shop: Shop) -> None
     [(stored, reservation)] = shop.eager.announced
     assert shop.eager.reserved == [reservation]
     assert reservation is not None
-    assert [one.claim and one.claim.claim_token for one in stored] == [reservation.claim_token]
+    assert [row.claim and row.claim.claim_token for row in stored] == [reservation.claim_token]
     assert shop.owners() == [True]
 
 

@@ -47,7 +47,9 @@ class Model:
             mapper_args.setdefault("version_id_col", columns["version"])
         body = {"__tablename__": table, "__mapper_args__": mapper_args, **columns}
         bases = (self.base, AggregateRoot) if parent is None else (parent,)
-        return types.new_class(table.title(), bases, {"name": name}, lambda it: it.update(body))
+        return types.new_class(
+            table.title(), bases, {"name": name}, lambda namespace: namespace.update(body)
+        )
 
     def sessions(self):
         self.base.metadata.create_all(self.engine)
@@ -62,7 +64,7 @@ class Model:
 
     def messages(self):
         claimed = self.store.claim_pending(batch_size=10, lease=dt.timedelta(minutes=1))
-        return [one.message for one in claimed]
+        return [row.message for row in claimed]
 
     def places_stored(self):
         return [(m.aggregate_id, m.aggregate_version, m.event_index) for m in self.messages()]
@@ -97,7 +99,10 @@ def test_a_watermark_inbox_handles_both_tenants_of_a_composite_key(model):
     for message in messages * 2:
         handle(ENCODING.decode(message))
 
-    assert [(one.aggregate_id, one.event_index) for one in messages] == [("a/1", 0), ("b/1", 0)]
+    assert [(message.aggregate_id, message.event_index) for message in messages] == [
+        ("a/1", 0),
+        ("b/1", 0),
+    ]
     assert handled == ["1", "1"]
 
 
@@ -139,7 +144,7 @@ def test_keys_that_exceed_the_column_stay_distinct(model):
     order = model.declare("orders", tenant=key(), id=key())
     model.commit(*(order(tenant="x" * 300 + end, id="1") for end in "ab"))
 
-    assert len({one.aggregate_id for one in model.messages()}) == 2
+    assert len({message.aggregate_id for message in model.messages()}) == 2
 
 
 @pytest.mark.parametrize("options", [{"unique": True}, {"info": {"pragmatic_ddd.unique": True}}])

@@ -34,9 +34,9 @@ def _is_deleted_and_inserted_again(shop: Shop) -> None:
         session.add(a_counter("new"))
     store = shop.outbox.store
     ((stored, _),) = shop.eager.announced
-    claimed = [one.claim for one in stored if one.claim is not None]
-    claimed += store.claim([one.id for one in stored], lease=store.horizon)
-    store.mark_sent([Delivered(claimed=one, receipt="") for one in claimed])
+    claimed = [row.claim for row in stored if row.claim is not None]
+    claimed += store.claim([row.id for row in stored], lease=store.horizon)
+    store.mark_sent([Delivered(claimed=row, receipt="") for row in claimed])
 
     with shop.sessions() as inserting:
         inserting.execute(sa.select(sa.func.count()).select_from(store.table)).all()  # a snapshot

@@ -81,7 +81,7 @@ def test_the_hook_runs_once_for_a_registered_new_aggregate(shop, monkeypatch, is
 
 def test_a_hook_that_loads_children_is_not_called_again_by_the_autoflush(shop, monkeypatch):
     shop.place("o1")
-    monkeypatch.setattr(Order, "trigger_data_sync_hook", lambda one: one.lines and announce(one))
+    monkeypatch.setattr(Order, "trigger_data_sync_hook", lambda self: self.lines and announce(self))
     with SqlAlchemyUnitsOfWork(shop.sessions)() as work:
         work.register(work.get(Order, "o1"), logic=Order.pay)
         work.commit()
@@ -92,7 +92,7 @@ def test_a_hook_that_loads_children_is_not_called_again_by_the_autoflush(shop, m
 def test_the_hook_sees_a_child_that_changes_after_the_root_was_written(shop, monkeypatch):
     shop.place("o1")
     seen = []
-    monkeypatch.setattr(Order, "trigger_data_sync_hook", lambda one: seen.append(len(one.lines)))
+    monkeypatch.setattr(Order, "trigger_data_sync_hook", lambda self: seen.append(len(self.lines)))
     with SqlAlchemyUnitsOfWork(shop.sessions)() as work:
         order = work.get(Order, "o1")
         orders(work).save(order)
@@ -105,7 +105,7 @@ def test_the_hook_sees_a_child_that_changes_after_the_root_was_written(shop, mon
 def test_a_flush_of_a_changed_collection_calls_the_hook_and_writes_the_root(shop, monkeypatch):
     shop.place("o1")
     seen = []
-    monkeypatch.setattr(Order, "trigger_data_sync_hook", lambda one: seen.append(len(one.lines)))
+    monkeypatch.setattr(Order, "trigger_data_sync_hook", lambda self: seen.append(len(self.lines)))
     with SqlAlchemyUnitsOfWork(shop.sessions)() as work:
         work.get(Order, "o1").lines.append(Line(id="second"))
         work.session.flush()
@@ -149,7 +149,7 @@ def test_the_children_that_a_hook_adds_to_a_removed_aggregate_are_not_inserted(
 def test_a_removal_is_one_write_even_if_the_hook_changes_a_column(shop, monkeypatch, write):
     shop.place("o1")
     monkeypatch.setattr(
-        Order, "trigger_data_sync_hook", lambda one: (pay_silently(one), announce(one))
+        Order, "trigger_data_sync_hook", lambda self: (pay_silently(self), announce(self))
     )
     with SqlAlchemyUnitsOfWork(shop.sessions)() as work:
         WRITES[write](work, work.get(Order, "o1"))
@@ -160,7 +160,9 @@ def test_a_removal_is_one_write_even_if_the_hook_changes_a_column(shop, monkeypa
 
 def test_the_hook_can_derive_a_field_from_a_collection_of_aggregates(shop, monkeypatch):
     seen = []
-    monkeypatch.setattr(Shipment, "trigger_data_sync_hook", lambda it: seen.append(len(it.parcels)))
+    monkeypatch.setattr(
+        Shipment, "trigger_data_sync_hook", lambda self: seen.append(len(self.parcels))
+    )
     with shop.sessions.begin() as session:
         session.add(shipment := Shipment(id="s1", parcels=[]))
         session.flush()
@@ -197,7 +199,7 @@ def test_a_retried_insert_stores_the_event_of_the_hook_once(shop, monkeypatch):
 
 def test_a_repository_calls_the_hook_in_a_session_without_an_outbox(shop, monkeypatch):
     calls = []
-    monkeypatch.setattr(Counter, "trigger_data_sync_hook", lambda one: calls.append(one.version))
+    monkeypatch.setattr(Counter, "trigger_data_sync_hook", lambda self: calls.append(self.version))
     with Session(shop.engine) as session:
         counters = Repository(Counter, session)
         counters.save(counter := Counter(id="c1"))

@@ -65,7 +65,7 @@ def test_the_stored_state_has_none_of_the_changes_of_the_transaction(any_theatre
             work.session.flush()
 
             assert (old.text, old.version, old.poster.text) == ("Hamlet", 1, "")
-            assert [(one.text, len(one.extras)) for one in old.seats] == [("", 1)]
+            assert [(seat.text, len(seat.extras)) for seat in old.seats] == [("", 1)]
             assert len(old.tags) == 1
             assert db.stored_state(show) is old
 

@@ -20,7 +20,11 @@ __all__ = ["any_shop", "shop"]
 
 
 def warnings_in(caplog):
-    return [one.getMessage() for one in caplog.records if one.name.endswith("lost_events.reports")]
+    return [
+        record.getMessage()
+        for record in caplog.records
+        if record.name.endswith("lost_events.reports")
+    ]
 
 
 @contextlib.contextmanager

@@ -16,14 +16,14 @@ __all__ = ["any_shop", "shop"]
 def test_expire_discards_a_change_and_its_event(any_shop: Shop) -> None:
     any_shop.place("o1", "o2", "o3")
     with any_shop.sessions.begin() as session:
-        one, two, three = (session.get_one(Order, id_) for id_ in ("o1", "o2", "o3"))
-        one.pay(1)
+        first, second, third = (session.get_one(Order, id_) for id_ in ("o1", "o2", "o3"))
+        first.pay(1)
         session.flush()
-        one.paid = False
-        one.say_paid(2)
-        session.expire(one)
-        two.change_quantity(7)
-        three.pay()
+        first.paid = False
+        first.say_paid(2)
+        session.expire(first)
+        second.change_quantity(7)
+        third.pay()
         session.expire_all()
 
     assert any_shop.places()[3:] == [("order.paid", "o1", 2, 0)]
@@ -33,11 +33,11 @@ def test_expire_discards_a_change_and_its_event(any_shop: Shop) -> None:
 def test_refresh_discards_a_change_and_its_event(any_shop: Shop) -> None:
     any_shop.place("o1", "o2")
     with any_shop.sessions.begin() as session:
-        one, two = session.get_one(Order, "o1"), session.get_one(Order, "o2")
-        one.pay()
-        session.refresh(one)
-        two.pay()
-        session.refresh(two, ["paid"])
+        first, second = session.get_one(Order, "o1"), session.get_one(Order, "o2")
+        first.pay()
+        session.refresh(first)
+        second.pay()
+        session.refresh(second, ["paid"])
 
     assert any_shop.rows() == ["order.placed", "order.placed"]
     assert any_shop.orders() == {"o1": (False, 1), "o2": (False, 1)}
@@ -77,12 +77,12 @@ def test_a_query_that_overwrites_a_change_discards_its_event(
 ) -> None:
     any_shop.place("o1", "o2")
     with any_shop.sessions(autoflush=False) as session:
-        one, two = session.get_one(Order, "o1"), session.get_one(Order, "o2")
-        one.pay(1)
+        first, second = session.get_one(Order, "o1"), session.get_one(Order, "o2")
+        first.pay(1)
         session.flush()
-        one.paid = False
-        one.say_paid(2)
-        two.pay()
+        first.paid = False
+        first.say_paid(2)
+        second.pay()
         overwrite(session)
         session.commit()
 
@@ -107,13 +107,13 @@ def test_a_change_that_is_flushed_first_keeps_its_event(
 def test_a_query_that_does_not_overwrite_a_change_keeps_its_event(shop: Shop) -> None:
     shop.place("o1", "o2", "o3")
     with shop.sessions(autoflush=False) as session:
-        one, two = session.get_one(Order, "o1"), session.get_one(Order, "o2")
-        three = session.get_one(Order, "o3")
-        one.change_quantity(7)  # a child of it, which the query does not load
-        two.say_paid()
+        first, second = session.get_one(Order, "o1"), session.get_one(Order, "o2")
+        third = session.get_one(Order, "o3")
+        first.change_quantity(7)  # a child of it, which the query does not load
+        second.say_paid()
         select_anew(session)
-        three.pay()
-        session.expire(three, ["updates"])
+        third.pay()
+        session.expire(third, ["updates"])
         session.scalars(sa.select(Order)).all()  # loads what is missing, and no more
         session.commit()
 

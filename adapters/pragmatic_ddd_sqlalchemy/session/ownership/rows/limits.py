@@ -34,7 +34,7 @@ class CopyError(Exception):
 
 
 @attrs.define(eq=False)
-class Allowance:
+class MemoryBudget:
     """The memory that the copies of one transaction may still take."""
 
     _remaining_bytes: int = MAX_MEBIBYTES * 2**20

@@ -1,4 +1,4 @@
-"""The parents that have listed each child in a transaction, and the commit's decision.
+"""The parents that have listed each child in a transaction, and the commit's check of them.
 
 ``Session.delete``, an assigned foreign key and a parent that is set to ``None`` take precedence
 over a list that still shows the child. Many-to-many links, and a child's parents in different
@@ -25,7 +25,7 @@ Link = tuple[State, Relationship]  # a child, and the relationship through which
 
 
 @attrs.define(eq=False)
-class Listing:
+class ChildParents:
     """The parents that have listed one child in one relationship. Some may no longer list it.
 
     Attributes:
@@ -67,16 +67,16 @@ class ChangedLists:
 
 
 @attrs.frozen(eq=False)
-class Decision:
+class CommitCheck:
     """The check of the lists at a commit, or at the end of a joined command. It follows a flush.
 
     Attributes:
         session: The session.
-        listings: The listings of the transaction.
+        child_parents: The parents that have listed each child in the transaction.
     """
 
     session: Session
-    listings: dict[Link, Listing]
+    child_parents: dict[Link, ChildParents]
     _members: dict[ListOfParent, Collection[State]] = attrs.field(factory=dict)
 
     def leave_one_parent(self, lists: Iterable[ListOfParent]) -> bool:
@@ -107,15 +107,15 @@ class Decision:
 
     def _move_of(self, child: State, relationship: Relationship) -> tuple[object, object] | None:
         """Return the parent that loses a child and the one that keeps it, if two list it."""
-        listing = self.listings.get((child, relationship))
-        if listing is None or len(listing.parents) <= 1 or not child.persistent:
+        known = self.child_parents.get((child, relationship))
+        if known is None or len(known.parents) <= 1 or not child.persistent:
             return None
         holders = [
             parent
-            for parent in listing.parents
+            for parent in known.parents
             if child in self._listed_by(instance_state(parent), relationship)
         ]
-        new_parents = [parent for parent in holders if parent is not listing.origin]
+        new_parents = [parent for parent in holders if parent is not known.origin]
         if len(new_parents) > 1:
             paths = " and ".join(_path(parent, relationship) for parent in new_parents[:2])
             name = child.class_.__name__

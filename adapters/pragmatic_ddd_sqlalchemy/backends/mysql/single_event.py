@@ -37,7 +37,7 @@ _EPOCH = dt.datetime.fromtimestamp(0, dt.UTC)
 _MAX_SUBSCRIPTIONS = 32
 
 
-class LoneEvents:
+class SingleEventInsert:
     """Inserts the deliveries of one event in the caller's transaction. Thread-safe."""
 
     store_fields = frozenset(

@@ -49,14 +49,14 @@ def two_versions(store):
 
 
 def claim(store, stored):
-    return message_ids(store.internals.claim_lone(stored, lease=A_MINUTE))
+    return message_ids(store.internals.claim_single(stored, lease=A_MINUTE))
 
 
 def test_a_claim_and_its_result_take_one_statement_each(store, outbox):
     first, _ = two_versions(store)
 
     with statements_of(outbox.engine) as statements:
-        (claimed,) = store.internals.claim_lone(first, lease=A_MINUTE)
+        (claimed,) = store.internals.claim_single(first, lease=A_MINUTE)
         marked = store.mark_sent([Delivered(claimed=claimed, receipt="ok")])
 
     assert [statement.split()[0] for statement in statements] == ["UPDATE", "UPDATE"]
@@ -99,7 +99,7 @@ def test_a_claimed_row_has_one_owner_until_its_lease_ends(store):
 def test_a_row_is_claimed_only_after_its_predecessor_is_sent(store):
     first, second = two_versions(store)
     assert claim(store, second) == []
-    (claimed,) = store.internals.claim_lone(first, lease=A_MINUTE)
+    (claimed,) = store.internals.claim_single(first, lease=A_MINUTE)
     assert claim(store, second) == []
 
     store.mark_sent([Delivered(claimed=claimed, receipt="ok")])
@@ -109,7 +109,7 @@ def test_a_row_is_claimed_only_after_its_predecessor_is_sent(store):
 
 def test_a_row_that_has_failed_is_left_to_the_relay(store):
     first, _ = two_versions(store)
-    (claimed,) = store.internals.claim_lone(first, lease=A_MINUTE)
+    (claimed,) = store.internals.claim_single(first, lease=A_MINUTE)
     store.retry_later([FailedTry(claimed=claimed, error="no", retry_in=dt.timedelta())])
 
     assert claim(store, first) == []

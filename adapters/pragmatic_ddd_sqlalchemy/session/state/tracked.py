@@ -10,7 +10,7 @@ _BUILT = DomainEvent | TimerRequest
 
 
 @attrs.define(eq=False)
-class Pin:
+class TrackedAggregate:
     """A strong reference to an aggregate with events, because the identity map is weak.
 
     Attributes:
