@@ -81,7 +81,11 @@ class PragmaticError(Exception):
 
 
 class DomainError(PragmaticError):
-    """A business rule was violated. Derive your application's domain errors from this class."""
+    """A business rule was violated.
+
+    Derive your application's domain errors from this class, so that one exception handler can
+    catch them all.
+    """
 
 
 class InfrastructureError(PragmaticError):
@@ -108,14 +112,16 @@ class BrokenRuleError(DomainError):
 
 
 class BrokenRuleAggregateError(DomainError):
-    """All broken rules of a model, in order. Iterating yields each ``BrokenRuleError``.
+    """One or more invariants or rules are broken.
 
-    This is not an ``ExceptionGroup``, because ``except*`` and task groups split those, and broken
-    rules should be reported together.
+    A commit that raises it stores nothing. Iterate over it to get a ``BrokenRuleError``, with a
+    ``code`` and a ``text``, for each broken rule in order.
 
     Attributes:
         errors: One error per broken rule.
     """
+
+    # Not an ExceptionGroup: ``except*`` and task groups would split the rules of one report.
 
     def __init__(self, errors: Sequence[BrokenRuleError]) -> None:
         super().__init__(tuple(errors))
@@ -217,6 +223,8 @@ class UnitOfWorkError(PragmaticError):
 class AggregateNotFoundError(UnitOfWorkError):
     """No aggregate exists with the requested type and id.
 
+    A unit of work's ``get`` raises it. The unit of work remains usable.
+
     Attributes:
         aggregate_name: Stable name of the aggregate's class.
         aggregate_id: The requested id.
@@ -234,7 +242,8 @@ class AggregateNotFoundError(UnitOfWorkError):
 class ConcurrencyError(UnitOfWorkError):
     """Another transaction changed the aggregate first, so this transaction stored nothing.
 
-    Reload the aggregate, repeat the change and commit.
+    ``app.execute`` retries the command, and raises this error if every attempt ends in a conflict
+    or a deadlock. If you commit yourself, reload the aggregate, repeat the change and commit.
     """
 
     retryable: ClassVar[bool] = True
@@ -243,7 +252,8 @@ class ConcurrencyError(UnitOfWorkError):
 class VersionMismatchError(ConcurrencyError):
     """The caller's change is based on another version of the aggregate than the stored one.
 
-    A retry cannot succeed. The caller must read the aggregate again, and resubmit the change.
+    It usually comes from ``AggregateRoot.expect_version``. A retry cannot succeed: the caller must
+    read the aggregate again, and resubmit the change.
 
     Attributes:
         aggregate_name: Stable name of the aggregate's class.

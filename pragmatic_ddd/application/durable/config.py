@@ -175,9 +175,12 @@ class RetryLater(Exception):  # noqa: N818  # a request, not an error
     The subscriber's writes are rolled back, and the later events of the aggregate wait.
 
     Attributes:
-        after: The delay. A negative one counts as zero.
+        after: The delay.
         counted: Whether it is a failure that uses an attempt, so that ``Retry(attempts=...)``
             limits it. By default, it uses none, and can repeat without limit.
+
+    Notes:
+        A negative delay counts as zero, and one of more than 3,650 days raises ``ValueError``.
     """
 
     counted: bool = False  # for a subclass that does not call this constructor
