@@ -24,7 +24,7 @@ ERROR_CLASSIFIERS = (postgresql_errors.causes_of, mysql_errors.causes_of, sqlite
 
 
 class _StandardRules(ITransactionRules, IRollbackRules, IUserColumns, IUserTables):
-    """For an unsupported database, which the application's other sessions may use."""
+    """The default rules, for an unsupported database that the application's other sessions use."""
 
 
 _STANDARD_RULES = _StandardRules()

@@ -51,7 +51,9 @@ class HiddenRows:
 
 
 class ICatalog(Protocol):
-    """Each problem is a sentence for an ``OutboxSchemaError``.
+    """Finds and validates the library's tables in a database's catalog.
+
+    Each problem is a sentence for an ``OutboxSchemaError``.
 
     Attributes:
         min_server_version: The minimum server version, for error messages.

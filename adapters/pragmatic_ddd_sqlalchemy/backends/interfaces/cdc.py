@@ -58,7 +58,7 @@ _FRAGMENTS = {
 
 @attrs.frozen(kw_only=True)
 class CdcSql:
-    """The statements for one table.
+    """The change data capture statements for one outbox table.
 
     Attributes:
         opening: The first statement of a transaction that reads by ``sent_at``, if any.

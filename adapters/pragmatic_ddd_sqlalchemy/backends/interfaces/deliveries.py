@@ -43,7 +43,7 @@ class IWrites(Protocol):
 
 
 class IDeliverySql(Protocol):
-    """The texts are those of a ``TableSql``.
+    """The delivery statements that differ between databases, as texts for a ``TableSql``.
 
     Attributes:
         has_later_version: Whether the new delivery ``b`` is late; see ``durable.late_events``.

@@ -28,7 +28,9 @@ WHERE (t.epoch, t.aggregate_version, t.event_index) < (:epoch, :aggregate_versio
 
 @attrs.frozen(kw_only=True)
 class InboxStatements:
-    """The texts of ``TableSql`` statements. The defaults need ON CONFLICT and RETURNING.
+    """The inbox and event place statements of one database, as texts for a ``TableSql``.
+
+    The defaults need ON CONFLICT and RETURNING.
 
     Attributes:
         insert: Inserts an inbox row. If it exists, it changes no row or raises a duplicate.

@@ -24,7 +24,7 @@ class IReceiver(Protocol):
 
 
 class INotifications(Protocol):
-    """Sends and receives on the channel of a table.
+    """Sends and receives notifications on the channel of a table.
 
     Attributes:
         drivers: The names of the drivers that can wait for a notification.

@@ -10,7 +10,7 @@ from pragmatic_ddd_sqlalchemy.primitives.outbox_indexes import BLOCKING, UNSENT
 
 
 class IOperationsSql(Protocol):
-    """Keeps a status, a search or a rename from scanning finished rows.
+    """The SQL that keeps an operator's status, search or rename from scanning finished rows.
 
     The defaults suit a database whose planner finds a partial index by its predicate.
 

@@ -9,7 +9,7 @@ import sqlalchemy as sa
 
 
 class IReadModelSql(Protocol):
-    """Reads the catalog, and deletes rows that refer to each other.
+    """The SQL that finds a read model's tables, and empties tables that refer to each other.
 
     Both queries take ``:schema``, which may be NULL, and ``:name``. They spell a table's name as
     the catalog does, so that equal names mean the same table.

@@ -15,10 +15,11 @@ class Rollback(enum.Enum):
 
 
 class IRollbackRules(Protocol):
-    """After an error, a database either continues without the transaction, or aborts it.
+    """Detects that a database has rolled back or aborted a transaction.
 
-    An aborted transaction rejects every statement, and turns its COMMIT into a rollback. The
-    defaults detect neither case, and apply to unsupported databases.
+    After an error, a database either continues without the transaction, or aborts it. An aborted
+    transaction rejects every statement, and turns its COMMIT into a rollback. The defaults detect
+    neither case, and apply to unsupported databases.
 
     Attributes:
         continues_after_rollback: Whether it keeps accepting statements.

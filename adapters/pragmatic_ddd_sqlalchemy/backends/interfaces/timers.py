@@ -5,7 +5,7 @@ import attrs
 
 @attrs.frozen(kw_only=True)
 class TimerSql:
-    """What differs in the statements for timers.
+    """The parts of the timer statements that differ between databases.
 
     Attributes:
         current_schema: The expression for the schema in which a session finds the table.

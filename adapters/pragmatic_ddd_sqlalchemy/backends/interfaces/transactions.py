@@ -42,7 +42,9 @@ class IRunningStatements(Protocol):
 
 
 class ITransactionRules(Protocol):
-    """The defaults suit a database with row locks, and also apply to unsupported ones.
+    """The locking, commit and isolation behaviour of one database.
+
+    The defaults suit a database with row locks, and also apply to unsupported ones.
 
     Attributes:
         has_concurrent_writers: Whether two transactions can write concurrently.

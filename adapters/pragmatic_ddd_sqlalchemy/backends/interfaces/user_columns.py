@@ -13,7 +13,9 @@ class Rounding(NamedTuple):
 
 
 class IUserColumns(Protocol):
-    """The defaults describe standard SQL, and also apply to unsupported databases.
+    """The rules by which one database stores and compares the application's columns.
+
+    The defaults describe standard SQL, and also apply to unsupported databases.
 
     Attributes:
         converts_time_zones: Whether a time is bound with its zone, rather than naive in UTC.

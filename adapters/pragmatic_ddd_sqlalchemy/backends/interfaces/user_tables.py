@@ -26,7 +26,10 @@ class IncomingKey(NamedTuple):
 
 
 class IUserTables(Protocol):
-    """The defaults use SQLAlchemy's reflection, and also apply to unsupported databases."""
+    """Reads the keys and column types that matter when one of the application's rows is deleted.
+
+    The defaults use SQLAlchemy's reflection, and also apply to unsupported databases.
+    """
 
     def delete_action(self, connection: sa.Connection, key: sa.ForeignKeyConstraint) -> str | None:
         """Return a key's ``ON DELETE`` action, or ``None`` if a DELETE does not check the key."""

@@ -34,7 +34,10 @@ WHERE table_schema = COALESCE(:schema, DATABASE()) AND seq_in_index = 1
 
 
 class MySqlCatalog(ICatalog):
-    """The outbox has indexes on generated columns, and every table needs InnoDB."""
+    """Finds and validates the library's tables on MySQL and MariaDB.
+
+    The outbox has indexes on generated columns, and every table needs InnoDB.
+    """
 
     min_server_version = "MySQL 8.0.19 or MariaDB 10.6 (SKIP LOCKED, JSON_TABLE)"
     index_names = _INDEX_NAMES

@@ -29,7 +29,10 @@ _CHECK_SECONDS = 1.0
 
 
 class MySqlConnections(IConnections):
-    """The only idle limit is the session's ``wait_timeout``."""
+    """The connection limits, settings and idle timeouts of MySQL and MariaDB.
+
+    The only idle limit is the session's ``wait_timeout``.
+    """
 
     read_only_probe = (
         "SHOW VARIABLES WHERE Variable_name IN "

@@ -32,7 +32,7 @@ FOR UPDATE /*!80001 OF t */
 
 
 class MySqlDeliverySql(IDeliverySql):
-    """A proxy may drop READ COMMITTED, so a snapshot can be older than a lock."""
+    """The delivery statements for MySQL and MariaDB."""
 
     has_later_version = HAS_LATER_VERSION.replace("{index}", f"FORCE INDEX ({QUEUE_INDEX})")
     lock_last_turn = INSERT_TURN + "ON DUPLICATE KEY UPDATE last_turn_at = last_turn_at"
@@ -45,6 +45,7 @@ class MySqlDeliverySql(IDeliverySql):
         )
 
     def check_snapshot(self, queues: sa.Table) -> str:
+        # A proxy may drop READ COMMITTED, so a snapshot can be older than a lock.
         return _CHECK_SNAPSHOT.replace("{keys}", MySqlSyntax().batch(queues, "queue_key"))
 
     def writes(self, lease: dt.timedelta) -> IWrites:

@@ -31,7 +31,7 @@ WHERE INSTR(state, 'Waiting for semi-sync ACK') = 1 AND command IN ('Query', 'Ex
 
 
 class MySqlServerChecks(IServerChecks):
-    """A user's name includes its host."""
+    """The checks of users and sessions on a MySQL or MariaDB server."""
 
     monitoring_privilege = "PROCESS ON *.*"
     end_session = "KILL {}"
@@ -40,7 +40,7 @@ class MySqlServerChecks(IServerChecks):
 
     def current_user(self, connection: sa.Connection) -> str:
         user = connection.exec_driver_sql("SELECT CURRENT_USER").scalar_one()
-        return "'{}'@'{}'".format(*str(user).rsplit("@", 1))
+        return "'{}'@'{}'".format(*str(user).rsplit("@", 1))  # a user's name includes its host
 
     def open_transactions(
         self, schema: str | None, connection: sa.Connection
@@ -53,7 +53,7 @@ class MySqlServerChecks(IServerChecks):
 
 
 class MySqlChecks(IDatabaseChecks):
-    """REPEATABLE READ is accepted: it is the default, and keeps every guarantee."""
+    """The checks of a MySQL or MariaDB database's settings."""
 
     server = MySqlServerChecks()
     create_aggregate_index = (
@@ -66,5 +66,6 @@ class MySqlChecks(IDatabaseChecks):
 
     def isolation_problems(self, connection: sa.Connection) -> Iterator[Problem]:
         level = connection.get_isolation_level()
+        # REPEATABLE READ is the default, and keeps every guarantee.
         if level not in ("READ COMMITTED", "REPEATABLE READ"):
             yield slow_isolation_level(level)

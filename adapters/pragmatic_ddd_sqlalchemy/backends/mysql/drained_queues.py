@@ -21,7 +21,7 @@ from pragmatic_ddd_sqlalchemy.rows import as_json
 
 
 class DrainedQueues:
-    """The two statements. They wait for no locked queue. Thread-safe."""
+    """Finds and deletes drained queues, without waiting for a locked one. Thread-safe."""
 
     release_fields = frozenset(
         {

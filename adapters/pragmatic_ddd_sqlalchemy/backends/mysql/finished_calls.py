@@ -14,7 +14,7 @@ from pragmatic_ddd_sqlalchemy.rows import as_json
 
 
 class FinishedCalls:
-    """The statement. It waits for no locked delivery. Thread-safe."""
+    """Marks a batch of deliveries as DONE, without waiting for a locked one. Thread-safe."""
 
     complete_fields = frozenset(
         {"id", "queue_key", "message", "topic", "attempts", "failures", "takeovers", "crashes"}

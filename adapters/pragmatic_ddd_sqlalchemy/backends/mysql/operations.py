@@ -8,7 +8,10 @@ from pragmatic_ddd_sqlalchemy.primitives.outbox_indexes import GENERATED, index_
 
 
 class MySqlOperationsSql(IOperationsSql):
-    """Generated columns take the place of partial indexes, and each query names its index."""
+    """The SQL for an operator's queries on MySQL and MariaDB.
+
+    Generated columns take the place of partial indexes, and each query names its index.
+    """
 
     is_blocking = "hindered = 1"
     blocking_rows = "FORCE INDEX ({hindered}) WHERE hindered = 1"

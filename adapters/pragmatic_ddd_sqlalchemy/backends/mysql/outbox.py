@@ -377,7 +377,7 @@ FOR UPDATE {of_o} SKIP LOCKED
 
 @attrs.frozen(kw_only=True)
 class MySqlDialect:
-    """The SQL for one table in MySQL or MariaDB."""
+    """The SQL for one outbox table in MySQL or MariaDB."""
 
     statements: Statements[Sql]
     lock_due_from: Sql | None = None

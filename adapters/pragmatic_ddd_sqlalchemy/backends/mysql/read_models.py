@@ -17,7 +17,10 @@ WHERE referenced_table_schema = COALESCE(:schema, DATABASE()) AND referenced_tab
 
 
 class MySqlReadModelSql(IReadModelSql):
-    """The session does not check foreign keys while the tables are emptied."""
+    """The SQL that finds and empties a read model's tables on MySQL and MariaDB.
+
+    The session does not check foreign keys while the tables are emptied.
+    """
 
     catalog_name = _CATALOG_NAME
     referring_tables = _REFERRING_TABLES

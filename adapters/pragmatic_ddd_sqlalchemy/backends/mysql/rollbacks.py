@@ -12,7 +12,7 @@ _TIMEOUT_CODE = 1205
 
 
 class MySqlRollbackRules(IRollbackRules):
-    """The error's number shows what was rolled back."""
+    """Detects a rollback on MySQL and MariaDB by the error's number."""
 
     continues_after_rollback = True
 

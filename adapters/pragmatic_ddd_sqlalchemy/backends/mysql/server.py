@@ -33,7 +33,10 @@ SHOW GLOBAL VARIABLES WHERE Value = 'ON' AND Variable_name IN ('read_only', 'inn
 
 
 class MySqlServer(IServer):
-    """A session that is committing is never terminated."""
+    """Connects to a MySQL or MariaDB server, and finds and ends its sessions.
+
+    A session that is committing is never terminated.
+    """
 
     default_port = 3306
     own_id = "CONNECTION_ID()"

@@ -13,7 +13,10 @@ from pragmatic_ddd_sqlalchemy.tables import dialect_named
 
 
 class MySqlSyntax(ISyntax):
-    """Every statement reads its batch first, and names the index for the table."""
+    """The SQL syntax of MySQL and MariaDB.
+
+    Every statement reads its batch first, and names the index for the table.
+    """
 
     now = "UTC_TIMESTAMP(6)"
     for_update = "FOR UPDATE"

@@ -25,7 +25,10 @@ _COMMIT = re.compile(
 
 
 class MySqlTransactionRules(ITransactionRules):
-    """The default level is REPEATABLE READ, at which FOR UPDATE still reads the latest row."""
+    """The locking, commit and isolation behaviour of MySQL and MariaDB.
+
+    The default level is REPEATABLE READ, at which FOR UPDATE still reads the latest row.
+    """
 
     locks_beyond_snapshot = True
     commit_statements = _COMMIT

@@ -18,7 +18,10 @@ _ROUNDING_FUNCTIONS = frozenset({"round", "truncate", "floor", "ceil", "ceiling"
 
 
 class MySqlUserColumns(IUserColumns):
-    """Both round numbers that have no precision, and MySQL also rounds the quotients it returns."""
+    """The rules for the application's columns on MySQL and MariaDB.
+
+    Both round numbers that have no precision, and MySQL also rounds the quotients it returns.
+    """
 
     def can_compare(self, number: int, column_type: sa.types.TypeEngine[int]) -> bool:
         return True

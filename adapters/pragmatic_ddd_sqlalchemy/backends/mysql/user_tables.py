@@ -4,4 +4,7 @@ from pragmatic_ddd_sqlalchemy.backends.interfaces.user_tables import IUserTables
 
 
 class MySqlUserTables(IUserTables):
-    """It ignores the keys of other databases, because MariaDB would open every table for them."""
+    """Finds the foreign keys to an application's table on MySQL and MariaDB.
+
+    It ignores the keys of other databases, because MariaDB would open every table for them.
+    """

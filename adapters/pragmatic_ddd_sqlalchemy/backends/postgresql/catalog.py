@@ -55,7 +55,10 @@ GROUP BY t.oid, c.privilege
 
 
 class PostgreSqlCatalog(ICatalog):
-    """The outbox has partial indexes, and takes its ids from a sequence."""
+    """Finds and validates the library's tables on PostgreSQL.
+
+    The outbox has partial indexes, and takes its ids from a sequence.
+    """
 
     min_server_version = "PostgreSQL 12 (AS MATERIALIZED)"
     index_names = _INDEX_NAMES

@@ -17,7 +17,10 @@ from pragmatic_ddd_sqlalchemy.backends.postgresql.store_settings import (
 
 
 class PostgreSqlConnections(IConnections):
-    """An idle limit applies to one transaction."""
+    """The connection limits, settings and idle timeouts of PostgreSQL.
+
+    An idle limit applies to one transaction.
+    """
 
     read_only_probe = "SHOW transaction_read_only"
     ends_suspended_transactions = False

@@ -48,6 +48,8 @@ _STRING = r'"(?:[^"\\\u0001-\u001f]|\\["\\bfnrt]|\\u[0-9a-f]{4})*"'
 _READABLE_HEADERS = rf"^\{{(?:{_STRING}: {_STRING}(?:, {_STRING}: {_STRING})*)?\}}$"
 
 # The planner cannot see the values of the subqueries, and so prefers the index to a sort.
+# `NULLIF(id, id) IS NULL` is always true, but reduces the estimate of the locked rows to one, so
+# that the later steps look each row up by its key instead of scanning a table.
 _LOCK_DUE = """
 locked AS MATERIALIZED (
     SELECT *, sum(bytes) OVER (ORDER BY due_at, id) - bytes < CAST(:max_bytes AS bigint) AS fits
@@ -203,7 +205,10 @@ _FRAGMENTS = {
 
 
 class _Summary(TypedDict):
-    """The last four are JSON arrays, or NULL if those would be empty."""
+    """The one row that the copy statement returns.
+
+    The last four columns are JSON arrays, or NULL if those would be empty.
+    """
 
     size: int
     is_full: bool
@@ -217,7 +222,7 @@ class _Summary(TypedDict):
 
 
 class CopyStatement:
-    """The statement for one outbox and one consumer group. Thread-safe."""
+    """Copies the due rows of one outbox to the deliveries of one consumer group. Thread-safe."""
 
     def __init__(
         self,

@@ -27,7 +27,10 @@ _DISABLED = ("enable_seqscan", "enable_bitmapscan", "enable_hashjoin", "enable_m
 
 
 class PostgreSqlDeliverySql(IDeliverySql):
-    """Each write transaction restricts the planner to index scans."""
+    """The delivery statements for PostgreSQL.
+
+    Each write transaction restricts the planner to index scans.
+    """
 
     has_later_version = HAS_LATER_VERSION
     lock_last_turn = (

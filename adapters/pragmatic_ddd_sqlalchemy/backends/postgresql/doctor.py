@@ -41,7 +41,10 @@ WHERE wait_event = 'SyncRep' AND query_start IS NOT NULL
 
 
 class PostgreSqlServerChecks(IServerChecks):
-    """Schemas and sequences have privileges of their own."""
+    """The checks of users and sessions on a PostgreSQL server.
+
+    Schemas and sequences have privileges of their own.
+    """
 
     monitoring_privilege = "pg_read_all_stats"
     end_session = "SELECT pg_terminate_backend({})"
@@ -73,7 +76,10 @@ class PostgreSqlServerChecks(IServerChecks):
 
 
 class PostgreSqlChecks(IDatabaseChecks):
-    """A failed CREATE INDEX CONCURRENTLY leaves an invalid index."""
+    """The checks of a PostgreSQL database's settings and indexes.
+
+    A failed CREATE INDEX CONCURRENTLY leaves an invalid index.
+    """
 
     server = PostgreSqlServerChecks()
     create_aggregate_index = (

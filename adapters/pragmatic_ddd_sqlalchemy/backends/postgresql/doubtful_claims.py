@@ -22,7 +22,7 @@ _WATCH_SECONDS = 5.0
 
 
 class DoubtfulClaims:
-    """The tokens of one process's failed statements. Thread-safe."""
+    """The claim tokens of one process's failed statements. Thread-safe."""
 
     def __init__(self, queues: sa.Table, lease: dt.timedelta) -> None:
         self._queues = queues

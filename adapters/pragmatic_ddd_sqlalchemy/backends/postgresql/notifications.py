@@ -25,7 +25,7 @@ _NOTIFY = Sql(f"SELECT pg_notify({_CHANNEL}, unnest(CAST(:payloads AS text[])))"
 
 
 class PostgreSqlNotifications(INotifications):
-    """Needs no privilege on the table."""
+    """Sends and receives notifications with NOTIFY and LISTEN, which need no table privilege."""
 
     drivers: Collection[str] = ("psycopg", "psycopg2", "asyncpg")
 

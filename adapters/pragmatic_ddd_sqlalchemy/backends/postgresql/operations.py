@@ -10,7 +10,10 @@ _DISABLED = ("enable_seqscan", "enable_bitmapscan", "enable_hashjoin", "enable_m
 
 
 class PostgreSqlOperationsSql(IOperationsSql):
-    """Settings take the place of index hints, and times have a time zone."""
+    """The SQL for an operator's queries on PostgreSQL.
+
+    Settings take the place of index hints, and times have a time zone.
+    """
 
     def prefer_indexes(self, connection: sa.Connection) -> None:
         for setting in _DISABLED:

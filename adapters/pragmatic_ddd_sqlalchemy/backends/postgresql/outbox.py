@@ -505,7 +505,7 @@ class _PostgreSqlInsert:
 
 @attrs.frozen(kw_only=True)
 class PostgreSqlDialect:
-    """The SQL for one table in PostgreSQL."""
+    """The SQL for one outbox table in PostgreSQL."""
 
     statements: Statements[Sql]
     lock_due_from: Sql

@@ -31,7 +31,10 @@ WHERE relation = CAST(CAST(pg_typeof(CAST(NULL AS {table})) AS text) AS regclass
 
 
 class PostgreSqlReadModelSql(IReadModelSql):
-    """One statement empties all tables, because foreign keys are checked at its end."""
+    """The SQL that finds and empties a read model's tables on PostgreSQL.
+
+    One statement empties all tables, because foreign keys are checked at its end.
+    """
 
     catalog_name = _CATALOG_NAME
     referring_tables = _REFERRING_TABLES

@@ -11,7 +11,10 @@ _FAILED = 3
 
 
 class PostgreSqlRollbackRules(IRollbackRules):
-    """It reads the driver's status, and sends a statement only if the driver has none."""
+    """Detects an aborted transaction on PostgreSQL.
+
+    It reads the driver's status, and sends a statement only if the driver has none.
+    """
 
     def is_known_aborted(self, connection: sa.Connection) -> bool:
         return _transaction_status(connection) == _FAILED

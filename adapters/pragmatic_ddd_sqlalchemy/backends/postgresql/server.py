@@ -30,7 +30,10 @@ AND COALESCE(pid = CAST(:id AS integer), usename = session_user AND backend_type
 
 
 class PostgreSqlServer(IServer):
-    """If the URL lists several hosts, every new connection gets a default timeout for each."""
+    """Connects to a PostgreSQL server, and finds and ends its sessions.
+
+    If the URL lists several hosts, every new connection gets a default timeout for each.
+    """
 
     default_port = 5432
     own_id = "pg_backend_pid()"

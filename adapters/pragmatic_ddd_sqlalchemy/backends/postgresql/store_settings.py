@@ -41,7 +41,10 @@ SELECT current_setting('search_path'), current_setting('role'),
 
 
 class PostgreSqlStoreSettings(IStoreSettings):
-    """Every setting lasts only until the connection returns to its pool."""
+    """Prepares a store's PostgreSQL connections for transactions and single statements.
+
+    Every setting lasts only until the connection returns to its pool.
+    """
 
     def __init__(self, engine: sa.Engine, table: sa.Table) -> None:
         self._engine = engine

@@ -17,7 +17,7 @@ from pragmatic_ddd_sqlalchemy.tables import dialect_named
 
 
 class PostgreSqlSyntax(ISyntax):
-    """Every statement takes a batch as one parameter."""
+    """The SQL syntax of PostgreSQL. Every statement takes a batch as one parameter."""
 
     now = "clock_timestamp()"
     for_update = "FOR UPDATE"

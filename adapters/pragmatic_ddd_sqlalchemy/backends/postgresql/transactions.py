@@ -6,6 +6,9 @@ from pragmatic_ddd_sqlalchemy.backends.interfaces.transactions import (
 
 
 class PostgreSqlTransactionRules(ITransactionRules):
-    """A commit whose wait for a standby is cut short is visible on the primary alone."""
+    """The locking, commit and isolation behaviour of PostgreSQL.
+
+    A commit whose wait for a standby is cut short is visible on the primary alone.
+    """
 
     shows_unreplicated_commits = True

@@ -4,7 +4,7 @@ from pragmatic_ddd_sqlalchemy.backends.interfaces.user_columns import IUserColum
 
 
 class PostgreSqlUserColumns(IUserColumns):
-    """It follows standard SQL, and keeps numbers exact."""
+    """The rules for the application's columns on PostgreSQL: standard SQL, with exact numbers."""
 
     converts_time_zones = True
     has_jsonb = True

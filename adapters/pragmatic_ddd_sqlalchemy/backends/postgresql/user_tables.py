@@ -32,7 +32,10 @@ _INCOMING_KEYS = sa.text("""
 
 
 class PostgreSqlUserTables(IUserTables):
-    """An error aborts its transaction, and a cascade ignores row-level security."""
+    """Reads the foreign keys and exact column types of an application's table on PostgreSQL.
+
+    An error aborts the transaction, and a cascade ignores row-level security.
+    """
 
     def incoming_keys(self, connection: sa.Connection, table: sa.Table) -> list[IncomingKey]:
         names = {"schema": connection.schema_for_object(table), "table": table.name}
@@ -46,7 +49,10 @@ class PostgreSqlUserTables(IUserTables):
 
 
 class _AsText(sa.types.UserDefinedType[str]):
-    """For a value that Python would round, such as an interval of one month."""
+    """A column type that transfers a value as text.
+
+    It is for values that Python would round, such as an interval of one month.
+    """
 
     cache_ok = False
 

@@ -15,7 +15,7 @@ _INDEX_NAMES = "SELECT tbl_name, name FROM sqlite_master WHERE type = 'index' AN
 
 
 class SqliteCatalog(ICatalog):
-    """Any column holds any value."""
+    """Finds and validates the library's tables on SQLite, where any column holds any value."""
 
     min_server_version = "SQLite 3.35 (UPDATE … FROM … RETURNING)"
     index_names = _INDEX_NAMES

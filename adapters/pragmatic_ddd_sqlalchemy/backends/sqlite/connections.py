@@ -12,7 +12,7 @@ from pragmatic_ddd_sqlalchemy.backends.sqlite.maintenance import SqliteFileLock
 
 
 class SqliteConnections(IConnections):
-    """A store uses the connections as the engine has prepared them."""
+    """The connection settings of SQLite. A store keeps those that the engine has prepared."""
 
     # SQLite cannot report that a file was opened read-only, so files are always reopened.
     read_only_probe = "PRAGMA database_list"
@@ -28,4 +28,7 @@ class SqliteConnections(IConnections):
 
 
 class _Unchanged(IStoreSettings):
-    """There is one isolation level, and a transaction takes no round trip."""
+    """Store settings that leave a connection unchanged.
+
+    SQLite has one isolation level, and a transaction takes no round trip.
+    """

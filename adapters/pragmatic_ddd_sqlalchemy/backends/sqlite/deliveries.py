@@ -19,7 +19,7 @@ from pragmatic_ddd_sqlalchemy.durable.tables import QUEUE_INDEX
 
 
 class SqliteDeliverySql(IDeliverySql):
-    """A write transaction has the database to itself."""
+    """The delivery statements for SQLite, where a write transaction has the database to itself."""
 
     has_later_version = HAS_LATER_VERSION.replace("{index}", f"INDEXED BY {QUEUE_INDEX}")
     lock_last_turn = INSERT_TURN + "ON CONFLICT DO NOTHING"
@@ -36,4 +36,4 @@ class SqliteDeliverySql(IDeliverySql):
 
 
 class _Writes(IWrites):
-    """There is no server that could end an idle transaction."""
+    """Write transactions without an idle limit, because SQLite has no server to enforce one."""

@@ -9,7 +9,10 @@ from pragmatic_ddd_sqlalchemy.primitives.outbox_indexes import BLOCKING, UNSENT
 
 
 class SqliteOperationsSql(IOperationsSql):
-    """The queries for blocked aggregates name their partial indexes."""
+    """The SQL for an operator's queries on SQLite.
+
+    The queries for blocked aggregates name their partial indexes.
+    """
 
     blocking_rows = f"INDEXED BY {{hindered}} WHERE {BLOCKING}"
     unsent_rows = f"INDEXED BY {{unsent}} WHERE {UNSENT}"

@@ -360,7 +360,7 @@ WHERE o.id IN (
 
 @attrs.frozen(kw_only=True)
 class SqliteDialect:
-    """The SQL for one table in SQLite."""
+    """The SQL for one outbox table in SQLite."""
 
     statements: Statements[Sql]
     lock_due_from: Sql | None = None

@@ -17,7 +17,10 @@ WHERE t.type = 'table' AND k."table" = :name COLLATE NOCASE AND :schema IS NULL
 
 
 class SqliteReadModelSql(IReadModelSql):
-    """Foreign keys are deferred while the tables are emptied."""
+    """The SQL that finds and empties a read model's tables on SQLite.
+
+    Foreign keys are deferred while the tables are emptied.
+    """
 
     catalog_name = _CATALOG_NAME
     referring_tables = _REFERRING_TABLES

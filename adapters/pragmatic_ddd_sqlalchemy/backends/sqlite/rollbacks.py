@@ -7,7 +7,7 @@ from pragmatic_ddd_sqlalchemy.backends.sqlite.unprepared import has_nothing_to_l
 
 
 class SqliteRollbackRules(IRollbackRules):
-    """The driver knows whether a transaction is open."""
+    """Detects a rollback on SQLite by asking the driver whether a transaction is open."""
 
     continues_after_rollback = True
 

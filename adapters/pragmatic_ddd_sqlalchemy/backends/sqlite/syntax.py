@@ -13,7 +13,10 @@ from pragmatic_ddd_sqlalchemy.backends.interfaces.syntax import (
 
 
 class SqliteSyntax(ISyntax):
-    """A write runs once for each row, since that takes no round trip. There are no row locks."""
+    """The SQL syntax of SQLite.
+
+    A write runs once for each row, since that takes no round trip. There are no row locks.
+    """
 
     now = "(strftime('%Y-%m-%d %H:%M:%f', 'now') || '000')"
     for_update = ""

@@ -17,7 +17,10 @@ from pragmatic_ddd_sqlalchemy.backends.sqlite.running_statements import SqliteSt
 
 
 class SqliteTransactionRules(ITransactionRules):
-    """A writer locks the whole database. On a prepared engine, BEGIN takes that lock."""
+    """The locking and commit behaviour of SQLite.
+
+    A writer locks the whole database. On a prepared engine, BEGIN takes that lock.
+    """
 
     has_concurrent_writers = False
 

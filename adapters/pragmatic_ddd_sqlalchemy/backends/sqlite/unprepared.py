@@ -142,7 +142,10 @@ def commits_each_statement(connection: sa.Connection) -> bool:
 
 
 class _BeginIfMissed(DefaultExecutionContext):
-    """Not a listener, which would make SQLAlchemy dispatch all other engine events too."""
+    """An execution context that sends BEGIN before a statement for which the driver would not.
+
+    A listener would make SQLAlchemy dispatch all other engine events too.
+    """
 
     def pre_exec(self) -> None:
         super().pre_exec()  # type: ignore[no-untyped-call]  # SQLAlchemy does not annotate it

@@ -17,7 +17,10 @@ _NAME = re.compile(
 
 
 class SqliteUserColumns(IUserColumns):
-    """It has no ``SET x = DEFAULT``, and stores a ``Numeric`` as a float."""
+    """The rules for the application's columns on SQLite.
+
+    SQLite has no ``SET x = DEFAULT``, and stores a ``Numeric`` as a float.
+    """
 
     has_exact_decimals = False
 

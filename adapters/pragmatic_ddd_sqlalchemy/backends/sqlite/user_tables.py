@@ -14,7 +14,10 @@ _UNIQUE_KEYS = sa.text("""
 
 
 class SqliteUserTables(IUserTables):
-    """It ignores foreign keys by default. Reflection misses the action in a column's definition."""
+    """Finds the foreign keys to an application's table on SQLite.
+
+    SQLite ignores them by default. Reflection misses the action in a column's definition.
+    """
 
     def delete_action(self, connection: sa.Connection, key: sa.ForeignKeyConstraint) -> str | None:
         action = _action(connection, key.table.name, key.columns[0].name, key.referred_table)

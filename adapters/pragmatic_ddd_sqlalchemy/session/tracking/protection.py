@@ -21,7 +21,7 @@ class Protection:
     Attributes:
         has_unit: Whether a unit of work is using the session.
         has_handler: Whether the session belongs to a handler.
-        is_on: Whether either is the case.
+        is_on: Whether either is the case. It is stored, because every load and flush reads it.
     """
 
     has_unit: bool = False
