@@ -21,6 +21,7 @@ from tests.model.scheduler import CrashedError, Task
 from tests.model.simulated_eager import SimulatedEagerPublisher
 from tests.model.watched_store import WatchedStore
 from tests.model.world import CONFIG, LONGEST_CALL, POOL, World
+from tests.support.outbox_builders import run_round
 
 _TRANSACTION = "transaction"
 
@@ -116,8 +117,8 @@ class Process:
             health=self.health,
             monotonic=world.clock.monotonic,
         )
-        self.relay._rounds.writer.start = self._spawn_beside
-        self.relay._rounds._prefetcher.start = self._spawn_beside
+        self.relay._steps.writer.start = self._spawn_beside
+        self.relay._steps._prefetcher.start = self._spawn_beside
 
     def spawn(self, name: str, work: Callable[[], object]) -> Task:
         task = Task(f"{name} of {self.name}", work, self.world.scheduler)
@@ -239,8 +240,8 @@ class Process:
     def forgotten(self) -> list[str]:
         """Return the claims that it still holds although it is idle."""
         left: list[str] = []
-        rounds = self.relay._rounds
-        is_busy = rounds.writer.unwritten or rounds.writer._task or rounds._prefetcher._claims
+        steps = self.relay._steps
+        is_busy = steps.writer.unwritten or steps.writer._task or steps._prefetcher._claims
         if not is_busy and (self.round is None or self.round.is_over):
             left += self.relay_holdings.names()
         if self._rests() and self.eager.is_idle and not self._may_forget:
@@ -269,7 +270,7 @@ class Process:
                 return
             # The second claims while the results of the first are being written.
             for _ in range(2):
-                self.relay._rounds.next()
+                run_round(self.relay)
         except OutboxStoreError:
             return  # the next round goes on
 

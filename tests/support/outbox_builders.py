@@ -13,7 +13,7 @@ import attrs
 import pytest
 
 from pragmatic_ddd.application.background.threads import Task
-from pragmatic_ddd.application.outbox import EagerOutboxPublisher
+from pragmatic_ddd.application.outbox import EagerOutboxPublisher, RelayRound
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports import (
     ClaimedMessage,
@@ -139,6 +139,16 @@ def ctrl_c_at_wait(number: int = 1) -> Iterator[None]:
         with pytest.raises(KeyboardInterrupt):
             yield
         thread.join()
+
+
+def run_round(relay):
+    """Claim, send and record as a running relay does, which may leave work in the background."""
+    claim = relay._steps.claim()
+    if claim is None:
+        return RelayRound()
+    summary, results = relay._steps.send(claim)
+    relay._steps.record(results)
+    return summary
 
 
 def send_all(strategy, claimed, *, stopped):

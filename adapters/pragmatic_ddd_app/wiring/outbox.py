@@ -13,7 +13,7 @@ from pragmatic_ddd.application.inputs.arguments import check_type
 from pragmatic_ddd.application.outbox import EagerPoolConfig, OutboxRelayConfig
 from pragmatic_ddd.application.outbox.destination.identity import destination_of
 from pragmatic_ddd.application.outbox.encoding import HeaderSource
-from pragmatic_ddd.application.outbox.sending.timeouts import with_limits
+from pragmatic_ddd.application.outbox.sending.store_calls import with_limits
 from pragmatic_ddd.domain import AggregateRoot, DomainEvent
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports import (

@@ -1,24 +1,43 @@
 """The transactional outbox engine: stores events with their transaction, then publishes them.
 
-A stored message reaches the broker on one of two paths. Both must hold the claim on its row
-before they send it::
+A commit inserts each event as a PENDING row. The eager publisher sends it right after the commit,
+and a relay sends whatever is left by a crash, an outage or a full queue. On both paths, a process
+must *claim* a row before it sends it:
+
+- A claim writes a random ``claim_token`` and an expiry time into the row. Until then, no one else
+  can claim that row or a later row of its aggregate, which keeps the order.
+- The store accepts a result only with the row's current token. A process that has stalled past the
+  expiry therefore cannot overwrite the result of the row's new owner.
+- The eager publisher's claim is part of the INSERT, and lasts for the *grace period*. It keeps
+  relays from sending a new row a second time. Any later claim lasts for the *lease*.
+- After a crash, the claim expires, and a relay claims the row with a new token. The broker may
+  already have the message, so it is delivered at least once. The expiry counts as an attempt.
+
+``IOutboxStore``, in ``ports/outbox.py``, is the contract for these rules. To follow a message, read
+``eager/publisher.py`` and then ``OutboxRelay._run_rounds`` in ``relay/loop.py``::
 
     unit_of_work, encoding       insert events as outbox rows, in the caller's transaction
     eager/                       sends messages right after their commit
-        publisher                worker threads send; a coordinator thread records the results
+        publisher                the steps from the commit to the recorded result
         queue, lanes             the bounded in-memory queue, with one lane per aggregate
-    relay/                       sends messages left by a crash, an outage or a full queue
-        loop                     starts, stops and schedules the rounds
-        batches                  one round: claim a batch, send it, record the results
-        collaborators            what an ``Application`` adds to its relay
-        heartbeat                liveness and readiness
+        handover                 waits for the commits that were passed to the relay
+    relay/                       sends the remaining messages, in rounds
+        loop                     the steps of a round, and the relay's threads
+        batches                  the steps claim, send and record
         maintenance              retention, rescheduling of blocked rows, backlog metrics
-    confirmation                 with change data capture: marks what the connector has sent
+        heartbeat                liveness and readiness
+        copying                  without a broker: rounds that PostgreSQL does in one statement
+        collaborators            what an ``Application`` adds to its relay
+        service                  runs a hand-wired relay as a process
     sending/                     used by both paths
         ordered                  sends each aggregate's messages in order
         failure_classification   treats a failed send as an outage, a retry or a dead letter
-        results                  collects results and writes them to the store in bulk
+        results                  collects results and writes them to the store together
         slow_sends, timeouts     keep one slow call from stalling the other aggregates
+        store_calls              limits and times each call to the store
+    config                       the settings of both paths
+    destination/                 stops a process that would send to another broker or topic
+    confirmation                 with change data capture: marks what the connector has sent
 """
 
 from pragmatic_ddd import _moved_modules

@@ -93,8 +93,8 @@ class OutboxRelayConfig:
         poll_interval: The maximum time between two relay rounds. Without an eager publisher, the
             first event after a quiet period waits up to this long. A separate worker polls more
             often after an event. Give a standalone relay about 1 s, as ``Application`` does.
-        grace: How long the eager publisher owns a row that was claimed on insert. Must exceed
-            the event manager's ``longest_call`` by more than 2 s.
+        grace: How long the eager publisher owns a row that was claimed on insert. No relay sends
+            the row meanwhile. Must exceed the event manager's ``longest_call`` by more than 2 s.
         batch_size: The maximum number of messages claimed in one round.
         batch_bytes: A batch takes no further message once its payloads reach this size.
         max_attempts: The number of counted attempts after which a message is marked FAILED.

@@ -25,12 +25,18 @@ class RelayProgress:
     drained_at: float = -math.inf
     is_stopping: bool = False
     polls_until: float = -math.inf
+    _round_began_at: float = attrs.field(default=-math.inf, init=False)
     # When the first round began that has not yet been followed by a batch with capacity to spare.
     _busy_since: float = attrs.field(default=math.inf, init=False)
 
     def begin_round(self) -> None:
         """Record that the relay is working."""
-        self._busy_since = min(self._busy_since, time.monotonic())
+        self._round_began_at = time.monotonic()
+        self._busy_since = min(self._busy_since, self._round_began_at)
+
+    def record_drained(self) -> None:
+        """Record that the current round has left no due row."""
+        self.drained_at = self._round_began_at
 
     def end_round(self, *, is_full: bool) -> None:
         """Record a successful round. Unless its batch was full, the relay has caught up."""

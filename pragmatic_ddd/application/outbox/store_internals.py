@@ -1,7 +1,7 @@
 """What the library's own store offers to the senders beyond ``IOutboxStore``.
 
-These members are on ``store.internals``, so that they do not become public. The proxies for the
-store timeout and the heartbeat cover them like the store's own methods.
+These members are on ``store.internals``, so that they do not become public. The proxy in
+``sending/store_calls.py`` covers them like the store's own methods.
 """
 
 import datetime as dt

@@ -1,21 +1,21 @@
 """The eager publisher: sends stored events right after their commit, on a bounded thread pool.
 
-::
+An event takes five steps, in three threads. They appear in this order in the file:
 
-    reserve ──▶ INSERT, COMMIT ──▶ announce ──▶ lane ──▶ worker: send ──▶ coordinator: record
-       └─────▶ rollback ──▶ cancel               └──unclaimed──▶ coordinator: claim
+1. Before the INSERT, ``reserve`` takes room in the queue and creates a claim token. The store
+   inserts the rows already claimed, unless an earlier row of their aggregate is still unsent.
+2. After the COMMIT, ``announce`` appends each message to the lane of its aggregate, and the
+   committing thread returns. After a rollback, ``cancel`` frees the room instead.
+3. A worker, ``EagerWorker.run``, takes one lane and sends its messages in order.
+4. The coordinator, ``Coordinator.run``, records the results of all workers together. Without a
+   broker, the send has usually marked the rows as sent already, and this step is skipped.
+5. The coordinator also claims the rows that were inserted unclaimed, as soon as their
+   predecessors have been sent. Their lane then returns to step 3.
 
-Each worker sends one aggregate at a time. A single coordinator thread does the database work: it
-writes the accumulated results in bulk, and claims rows that were not claimed on insert. If
-anything fails, the rows are still in the outbox and the relay sends them.
+If a step fails or the process crashes, the rows are still in the outbox, and a relay sends them.
 
-Without a broker, the send itself may mark the rows as sent; see ``ports.outbox_claim``. The worker
-then continues the lane, and the coordinator is not involved.
-
-In an ``Application``, a bulk goes to the relay of the same process, which sends it in batches. If
-there is none, or it would be slower, the lanes of bulks take turns with the others. Small commits
-go to that relay too, while as many messages as a bulk are waiting for a worker and the relay keeps
-up. The claims preserve each aggregate's order across both paths.
+In an ``Application``, the relay of the same process also takes large commits and bursts, because
+it sends in batches; see ``_is_for_relay``. The claims keep each aggregate's order on both paths.
 """
 
 import datetime as dt
@@ -64,7 +64,8 @@ from pragmatic_ddd.application.outbox.sending.ordered import (
 )
 from pragmatic_ddd.application.outbox.sending.results import BatchResults, Sender, report_sent
 from pragmatic_ddd.application.outbox.sending.slow_sends import MAX_EXTRA_THREADS, log_slow_send
-from pragmatic_ddd.application.outbox.sending.timeouts import Watch, watchdog, with_limits
+from pragmatic_ddd.application.outbox.sending.store_calls import with_limits
+from pragmatic_ddd.application.outbox.sending.timeouts import Watch, watchdog
 from pragmatic_ddd.application.outbox.store_internals import (
     IStoreInternals,
     internals_of,
@@ -96,10 +97,11 @@ class EagerCollaborators:
     """What an ``Application`` adds to its eager publisher. A hand-wired one has the defaults.
 
     Attributes:
-        large_commit_size: A commit with this many messages is a bulk, which must not delay other commits.
-        relay_progress: That of the relay in this process, which can then take bulks and bursts.
-        has_priority: Whether the store lets small commits pass a bulk that the relay is sending.
-            Otherwise a burst stays with the eager publisher.
+        large_commit_size: A commit with this many messages is large, and must not delay others.
+        relay_progress: The progress of this process's relay. If set, large commits and bursts are
+            left to that relay. Otherwise the lanes of large commits take turns with the others.
+        has_priority: Whether the store lets small commits pass a large one that the relay is
+            sending. Otherwise a burst stays with the eager publisher.
     """
 
     large_commit_size: int = sys.maxsize
@@ -154,7 +156,7 @@ class EagerOutboxPublisher:
     _threads: list[threading.Thread] = attrs.field(init=False)
     _worker_count: int = attrs.field(init=False)  # without those that were replaced
     _is_held: bool = attrs.field(default=False, init=False)
-    # Set if the relay of this process takes bulks and bursts.
+    # Set if the relay of this process takes large commits and bursts.
     _handover: RelayHandover | None = attrs.field(default=None, init=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
@@ -181,19 +183,6 @@ class EagerOutboxPublisher:
             )
         self._reset()
         reset_in_child(self._reset)
-
-    def _reset(self) -> None:
-        self._queue = EagerQueue(self.pool.queue_size, self.monotonic, self.pool.queue_bytes)
-        self._starting = threading.Lock()
-        self._threads = []
-        self._worker_count = 0
-        if self._handover is not None:
-            self._handover = attrs.evolve(self._handover)  # a forked child has handed over nothing
-
-    def _is_relay_as_fast(self) -> bool:
-        """With a custom event manager, the relay may send one message at a time."""
-        sends_batches = is_pipelined(self.publisher) or publishes_runs(self.publisher)
-        return sends_batches or self._strategy.concurrency() >= self.pool.workers
 
     def reserve(self, count: int) -> Reservation | None:
         """Reserve queue capacity for events that are about to be inserted.
@@ -227,6 +216,28 @@ class EagerOutboxPublisher:
         except Exception:  # the commit succeeded, so the caller must not see an error
             _logger.exception("eager publisher failed: %d events left to the relay", len(stored))
             self._leave_to_relay(len(stored))
+
+    def _announce(self, stored: Sequence[StoredMessage], reservation: Reservation | None) -> None:
+        token = None if reservation is None else reservation.claim_token
+        if not stored or mode_of(self.store) is not OutboxMode.RELAY:
+            if token is not None:
+                self._queue.unreserve(token)
+            return
+        if token is None and self.health.is_away:  # a broker outage
+            self._leave_to_relay(len(stored))
+            return
+        handover = self._handover
+        if handover is not None and token is None and self._is_for_relay(len(stored)):
+            self._hand_over(stored, handover)
+            return
+        if handover is not None and any(message.claim is None for message in stored):
+            handover.record_unclaimed_rows()
+        is_large = len(stored) >= self._collaborators.large_commit_size
+        give_up_at = self._end_of_grace()
+        if self._queue.put(stored, token=token, give_up_at=give_up_at, is_large_commit=is_large):
+            self._start_threads()
+        else:  # the queue is full or closed
+            self._give_up(stored)
 
     def wait_until_idle(self, timeout: dt.timedelta) -> bool:
         """Wait until no messages are queued or in flight. Return ``False`` on timeout."""
@@ -276,10 +287,24 @@ class EagerOutboxPublisher:
     ) -> None:
         self.shutdown()
 
+    def _reset(self) -> None:
+        self._queue = EagerQueue(self.pool.queue_size, self.monotonic, self.pool.queue_bytes)
+        self._starting = threading.Lock()
+        self._threads = []
+        self._worker_count = 0
+        if self._handover is not None:
+            self._handover = attrs.evolve(self._handover)  # a forked child has handed over nothing
+
+    def _is_relay_as_fast(self) -> bool:
+        """With a custom event manager, the relay may send one message at a time."""
+        sends_batches = is_pipelined(self.publisher) or publishes_runs(self.publisher)
+        return sends_batches or self._strategy.concurrency() >= self.pool.workers
+
     def _end_of_grace(self) -> float:
         return self.monotonic() + self.config.grace.total_seconds()
 
     def _is_for_relay(self, count: int) -> bool:
+        """Return whether a commit is large, or joins a burst that the relay can send sooner."""
         if self._handover is None:
             return False
         large_commit_size = self._collaborators.large_commit_size
@@ -293,33 +318,16 @@ class EagerOutboxPublisher:
             and self._handover.relay.is_keeping_up()
         )
 
-    def _announce(self, stored: Sequence[StoredMessage], reservation: Reservation | None) -> None:
-        token = None if reservation is None else reservation.claim_token
-        if not stored or mode_of(self.store) is not OutboxMode.RELAY:
-            if token is not None:
-                self._queue.unreserve(token)
-            return
-        if token is None and self.health.is_away:
+    def _hand_over(self, stored: Sequence[StoredMessage], handover: RelayHandover) -> None:
+        self._queue.leave_behind(stored)
+        handover.record_handover(has_lanes=self._queue.lane_count > 0)
+        if len(stored) >= self._collaborators.large_commit_size:
+            self._wake_relay()  # not counted, because the metric would report an overload
+        else:
+            handover.record_burst()
             self._leave_to_relay(len(stored))
-            return
-        is_large_commit = len(stored) >= self._collaborators.large_commit_size
-        handover = self._handover
-        if handover is not None and token is None and self._is_for_relay(len(stored)):
-            self._queue.leave_behind(stored)
-            handover.record_handover(has_lanes=self._queue.lane_count > 0)
-            if is_large_commit:
-                self._wake_relay()  # not counted, because the metric would report an overload
-            else:
-                handover.record_burst()
-                self._leave_to_relay(len(stored))
-            return
-        if handover is not None and any(message.claim is None for message in stored):
-            handover.record_unclaimed_rows()
-        if self._queue.put(
-            stored, token=token, give_up_at=self._end_of_grace(), is_large_commit=is_large_commit
-        ):
-            self._start_threads()
-            return
+
+    def _give_up(self, stored: Sequence[StoredMessage]) -> None:
         self._queue.leave_behind(stored)
         owned = [message.claim for message in stored if message.claim is not None]
         if owned:
@@ -457,13 +465,16 @@ class EagerWorker:
         watch = watchdog().watching(self.send_timeout.total_seconds(), self._on_slow)
         while not self._is_replaced and (run := queue.next_run(self.retire)) is not None:
             lane, claims = run
+            # Without a broker, the event manager uses these claims to mark the rows as it sends.
             offered = {claimed.message.message_id: OutboxClaim(claimed) for claimed in claims}
-            token = current_claims.set(offered)
+            outer_claims = current_claims.set(offered)
             outcome = self._send(claims, queue, watch)
-            current_claims.reset(token)
+            current_claims.reset(outer_claims)
             self._finish(lane, outcome, offered.values())
             # Prepared here, so that it does not delay the next send.
-            self._sender, self._recorded, self._reported = Sender(), 0, None
+            self._sender = Sender()
+            self._recorded = 0
+            self._reported = None
 
     def _send(self, claims: list[ClaimedMessage], queue: EagerQueue, watch: Watch) -> BatchResults:
         setbacks = self.health.setbacks
@@ -481,6 +492,7 @@ class EagerWorker:
         return outcome
 
     def _finish(self, lane: Lane, outcome: BatchResults, offered: Collection[OutboxClaim]) -> None:
+        """Pass the results to the coordinator, unless the send has marked every row as sent."""
         if len(outcome.sent) < len(offered) or not all(claim.is_marked for claim in offered):
             # Marking a row again is harmless, so the coordinator gets all results of the lane.
             tried = [claim.claimed for claim in offered if claim.may_be_marked]
@@ -517,7 +529,7 @@ class EagerWorker:
 
 @attrs.define(kw_only=True, eq=False)
 class Coordinator:
-    """The thread that writes the workers' results in bulk and claims unowned rows.
+    """The thread that records the workers' results, and claims the unclaimed rows of the lanes.
 
     Attributes:
         queue: The queue shared by all of the publisher's threads.
@@ -571,6 +583,7 @@ class Coordinator:
         return bool(self._finished or len(self._unwritten))
 
     def _record(self, finished: Sequence[FinishedLane]) -> None:
+        """Write the results, and continue each lane or, after a failure, leave it to the relay."""
         for lane in finished:
             self._unwritten.add(lane.outcome)
         self._finished += finished
@@ -604,6 +617,7 @@ class Coordinator:
                     report_sent(self.metrics, [delivered], PublishPath.EAGER)
 
     def _claim(self) -> None:
+        """Try to claim the waiting lanes, and leave those past their grace period to the relay."""
         due = self.queue.due_claims(self.config.batch_size)
         if not due:
             return

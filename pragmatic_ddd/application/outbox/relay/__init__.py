@@ -1,4 +1,4 @@
-"""The relay: claims and publishes the messages that the eager path did not deliver."""
+"""The relay: claims and sends the messages that the eager path has not sent."""
 
 from pragmatic_ddd.application.outbox.relay.loop import OutboxRelay
 

@@ -1,8 +1,8 @@
-"""One relay round: claim a batch, send it and record the results.
+"""The three steps of a relay round that handle a batch: claim, send and record.
 
-``RelayRounds.once`` runs the three steps in sequence. ``RelayRounds.next`` overlaps consecutive
-rounds for throughput: ``BatchPrefetcher`` claims the next batches during a send, and
-``ResultWriter`` records a fully confirmed batch in the background::
+``OutboxRelay._run_rounds`` calls them. It gains throughput by overlapping consecutive rounds:
+``BatchPrefetcher`` claims the next batches during a send, and ``ResultWriter`` records a fully
+confirmed batch in the background::
 
     batch 1   claim ── send ─── record
     batch 2            claim ── send ─── record
@@ -29,6 +29,7 @@ from pragmatic_ddd.application.background.threads import (
 from pragmatic_ddd.application.inputs.arguments import offers
 from pragmatic_ddd.application.outbox.backoff import RelayErrors
 from pragmatic_ddd.application.outbox.config import OutboxRelayConfig
+from pragmatic_ddd.application.outbox.relay.heartbeat import Heartbeat
 from pragmatic_ddd.application.outbox.sending.failure_classification import BrokerHealth
 from pragmatic_ddd.application.outbox.sending.ordered import SendStrategy
 from pragmatic_ddd.application.outbox.sending.results import Batch, BatchResults
@@ -50,7 +51,7 @@ _MAX_LEASE_FRACTION = 0.1
 # Prefetch only one batch if sending takes this many times as long as claiming.
 _SLOW_SEND_RATIO = 4
 
-Claim = Callable[[], list[ClaimedMessage]]
+ClaimRows = Callable[[], list[ClaimedMessage]]
 
 
 @attrs.frozen(kw_only=True)
@@ -88,14 +89,30 @@ class RelayRound:
         )
 
 
+@attrs.frozen(eq=False)
+class Claim:
+    """The result of a round's first step.
+
+    Attributes:
+        messages: The messages that the relay now owns, in order within each aggregate.
+        limit: How many it asked for.
+        setbacks: ``BrokerHealth.setbacks`` before the claim, which reveals a later outage.
+    """
+
+    messages: list[ClaimedMessage]
+    limit: int
+    setbacks: int
+
+
 @attrs.define(kw_only=True, eq=False)
-class RelayRounds:
-    """Runs the rounds of one relay. Not thread-safe.
+class BatchSteps:
+    """Claims, sends and records the batches of one relay. Not thread-safe.
 
     Attributes:
         store: The outbox store.
         strategy: Sends the batches.
-        threads: The pool for background work. ``once`` and ``end`` stop its threads.
+        threads: The pool for background work. ``run_once`` and ``end`` stop its threads.
+        heartbeat: Is told of each claim and each batch.
         metrics: Counts results and errors.
         health: Limits the batch size during and after an outage.
         config: The outbox settings.
@@ -104,11 +121,13 @@ class RelayRounds:
         wake_up: Signalled when messages may be due.
         monotonic: A monotonic clock, in seconds.
         writer: Writes the results.
+        may_prefetch: Whether ``claim`` may start on the following batches.
     """
 
     store: IOutboxStore
     strategy: SendStrategy
     threads: ReusedThreads
+    heartbeat: Heartbeat
     metrics: IEventMetrics
     health: BrokerHealth
     config: OutboxRelayConfig
@@ -117,6 +136,7 @@ class RelayRounds:
     wake_up: WakeUp
     monotonic: Callable[[], float] = time.monotonic
     writer: "ResultWriter" = attrs.field(init=False)
+    may_prefetch: bool = attrs.field(default=True, init=False)
     _prefetcher: "BatchPrefetcher" = attrs.field(init=False)
     _last_batch_took: float = attrs.field(default=0.0, init=False)
     _last_claim_took: float = attrs.field(default=0.0, init=False)
@@ -126,55 +146,80 @@ class RelayRounds:
         self.writer = ResultWriter(self.store, self.metrics, PublishPath.RELAY, start=start)
         self._prefetcher = BatchPrefetcher(start=start)
 
-    def once(self) -> RelayRound:
-        """Run one round to completion, leaving no work in the background.
-
-        Raises:
-            OutboxStoreError: The database failed; results that could not be written are kept.
-            KeyboardInterrupt: Ctrl-C during sending; the results so far have been written.
-        """
-        self.writer.finish()
-        setbacks = self.health.setbacks
-        claimed, size = self._claim()
-        if not claimed:
-            return RelayRound()
-        try:
-            done, outcome = self._send(claimed, size, setbacks, may_claim=False)
-        finally:
-            self.threads.end()
-        self._record(outcome, self.writer.write)
-        return attrs.evolve(done, lost=outcome.lost)
-
-    @property
-    def has_prefetched(self) -> bool:
-        """Whether the next batch has already been claimed."""
-        return bool(self._prefetcher)
-
-    def next(self, *, may_prefetch: bool = True) -> RelayRound:
-        """Run one round, possibly leaving a write and prefetches running in the background.
+    def claim(self) -> Claim | None:
+        """Take a prefetched batch or claim one, and start prefetching. ``None`` if nothing is due.
 
         All earlier results are written before a claim starts, except a fully confirmed batch.
 
         Raises:
-            OutboxStoreError: As for ``once``.
-            KeyboardInterrupt: As for ``once``.
+            OutboxStoreError: The database failed; results that could not be written are kept.
         """
         if self.writer.confirmed_token is None:
             self.writer.finish()
         setbacks = self.health.setbacks
         self._release_during_outage()
-        claimed, size = self._take_prefetched(), self.config.batch_size
+        claimed = self._take_prefetched()
+        limit = self.config.batch_size
         if not claimed:
-            claimed, size = self._claim()
-        self._adjust_prefetch_depth(claimed, size)
+            claimed, limit = self._claim_now()
+        if not claimed or not claimed[0].taken_over:  # a taken-over row is always claimed alone
+            self._prefetcher.adjust_depth(len(claimed), limit)
         if not claimed:
             self.writer.finish()
-            return RelayRound()
-        self._prepare_to_send(claimed, may_prefetch=may_prefetch)
-        done, outcome = self._send(claimed, size, setbacks, may_claim=True)
-        self._record(outcome, self.writer.write_in_background)
+            return None
+        self._prepare_to_send(claimed)
+        return Claim(claimed, limit, setbacks)
+
+    def send(self, claim: Claim, *, may_claim: bool = True) -> tuple[RelayRound, BatchResults]:
+        """Send a batch and return its summary and its unwritten results.
+
+        Args:
+            claim: The messages.
+            may_claim: Whether a backup thread may claim further batches if this one is slow.
+        """
+        started = self.monotonic()
+        partition_failures = self.health.partition_failures
+        batch = self._new_batch(claim.messages, self._stopped_since(claim.setbacks))
+        unwritten = self._send_with_backup(batch, may_claim=may_claim)
+        self._last_batch_took = self.monotonic() - started
+        summary = RelayRound.of(batch.outcome, full=self._is_full(claim))
+        if 0 < summary.failed <= self.health.partition_failures - partition_failures:
+            self.health.batch_went_well(self.config.batch_size)  # ramp up despite a partial outage
+        return summary, unwritten
+
+    def record(self, results: BatchResults) -> None:
+        """Write the results of a batch, in the background if all its messages were confirmed.
+
+        Raises:
+            OutboxStoreError: As for ``claim``.
+            KeyboardInterrupt: Ctrl-C during sending; the results so far have been written.
+        """
+        self._write(results, self.writer.write_in_background)
         self._release_during_outage()
-        return done
+
+    def run_once(self) -> RelayRound:
+        """Run the three steps without overlap, leaving no work in the background.
+
+        Raises:
+            OutboxStoreError: As for ``record``.
+            KeyboardInterrupt: As for ``record``.
+        """
+        self.writer.finish()
+        setbacks = self.health.setbacks
+        claimed, limit = self._claim_now()
+        if not claimed:
+            return RelayRound()
+        try:
+            summary, results = self.send(Claim(claimed, limit, setbacks), may_claim=False)
+        finally:
+            self.threads.end()
+        self._write(results, self.writer.write)
+        return attrs.evolve(summary, lost=results.lost)
+
+    @property
+    def has_prefetched(self) -> bool:
+        """Whether the next batch has already been claimed."""
+        return bool(self._prefetcher)
 
     def end(self) -> None:
         """Write the remaining results and release the prefetched batches.
@@ -197,7 +242,7 @@ class RelayRounds:
             self._release_prefetched()  # hold no claims while the relay backs off
             raise
 
-    def _claim(self) -> tuple[list[ClaimedMessage], int]:
+    def _claim_now(self) -> tuple[list[ClaimedMessage], int]:
         """Claim a batch and return it with the size that was requested."""
         size = self.health.allowance(self.config.batch_size)
         if not size:
@@ -212,17 +257,18 @@ class RelayRounds:
 
     def _claim_pending(self, size: int, confirmed_token: str | None) -> list[ClaimedMessage]:
         started = self.monotonic()
-        claimed = self.store.claim_pending(
-            batch_size=size, lease=self.config.lease, confirmed_token=confirmed_token
-        )
+        try:
+            claimed = self.store.claim_pending(
+                batch_size=size, lease=self.config.lease, confirmed_token=confirmed_token
+            )
+        except Exception as error:
+            self.heartbeat.claim_failed(error)
+            raise
+        self.heartbeat.claim_succeeded()
         self._last_claim_took = self.monotonic() - started
         return claimed
 
-    def _adjust_prefetch_depth(self, claimed: list[ClaimedMessage], size: int) -> None:
-        if not claimed or not claimed[0].taken_over:  # a taken-over row is always claimed alone
-            self._prefetcher.adjust_depth(len(claimed), size)
-
-    def _prepare_to_send(self, claimed: list[ClaimedMessage], *, may_prefetch: bool) -> None:
+    def _prepare_to_send(self, claimed: list[ClaimedMessage]) -> None:
         """Isolate a taken-over message, or start prefetching. On error, mark the batch untried."""
         try:
             if claimed[0].taken_over:
@@ -230,7 +276,7 @@ class RelayRounds:
                 # so that another crash affects only this message.
                 self._release_prefetched()
                 self.writer.finish()  # including a background write
-            elif may_prefetch and self._should_prefetch(claimed):
+            elif self.may_prefetch and self._should_prefetch(claimed):
                 token = self.writer.confirmed_token
                 self._prefetcher.begin(
                     lambda: self._claim_pending(self.config.batch_size, token),
@@ -253,24 +299,16 @@ class RelayRounds:
             return False
         if self._last_batch_took > self.config.lease.total_seconds() * _MAX_LEASE_FRACTION:
             return False
-        return 2 * len({claim.message.aggregate for claim in claimed}) > size
+        return 2 * len({row.message.aggregate for row in claimed}) > size
 
     def _is_send_bound(self) -> bool:
         """Return whether sending is so much slower than claiming that one prefetch is enough."""
         return self._last_batch_took > self._last_claim_took * _SLOW_SEND_RATIO
 
-    def _send(
-        self, claimed: list[ClaimedMessage], size: int, setbacks: int, *, may_claim: bool
-    ) -> tuple[RelayRound, BatchResults]:
-        """Send a batch and return its summary and its unwritten results."""
-        started, partition_failures = self.monotonic(), self.health.partition_failures
-        batch = self.strategy.batch_of(claimed, self._stopped_since(setbacks))
-        unwritten = self._send_with_backup(batch, may_claim=may_claim)
-        self._last_batch_took = self.monotonic() - started
-        done = RelayRound.of(batch.outcome, full=self._is_full(claimed, size))
-        if 0 < done.failed <= self.health.partition_failures - partition_failures:
-            self.health.batch_went_well(self.config.batch_size)  # ramp up despite a partial outage
-        return done, unwritten
+    def _new_batch(self, claimed: list[ClaimedMessage], stopped: Callable[[], bool]) -> Batch:
+        batch = self.strategy.batch_of(claimed, stopped)
+        self.heartbeat.add_batch(batch)
+        return batch
 
     def _stopped_since(self, setbacks: int) -> Callable[[], bool]:
         """Return a check for shutdown or a new outage. Read ``setbacks`` before claiming."""
@@ -281,7 +319,7 @@ class RelayRounds:
         return stopped
 
     def _send_with_backup(self, batch: Batch, *, may_claim: bool) -> BatchResults:
-        """Send a batch, starting a backup thread if it is slow, and return the unwritten results."""
+        """Send a batch, with a backup thread if it is slow, and return the unwritten results."""
         if offers(self.store, ISingleConnectionStore) and self.store.has_single_connection:
             # A backup thread would end the transaction of a running handler.
             return self.strategy.send_batch(batch)
@@ -302,10 +340,11 @@ class RelayRounds:
             first=batch,
             context=context,
             strategy=self.strategy,
+            new_batch=self._new_batch,
             start=self.threads.start,
             send_timeout=self.config.send_timeout,
             lease=self.config.lease,
-            record=lambda results: self._record(results, self.writer.write),
+            record=lambda results: self._write(results, self.writer.write),
             claim=self._claim_for_backup if may_claim else None,
             after_claim=lambda count: self.after_round(RelayRound(claimed=count)),
             is_stopping=self.is_stopping,
@@ -317,14 +356,15 @@ class RelayRounds:
         stopped = self._stopped_since(self.health.setbacks)
         # Prefetched batches have aged, and predate the results that were recorded since.
         self._release_prefetched()
-        return self._claim()[0], stopped
+        return self._claim_now()[0], stopped
 
-    def _record(self, outcome: BatchResults, write: Callable[[BatchResults], None]) -> None:
-        confirmed, untried = outcome.is_confirmed, 0 < len(outcome.untried) == len(outcome)
-        write(outcome)
-        if untried:
+    def _write(self, results: BatchResults, write: Callable[[BatchResults], None]) -> None:
+        is_confirmed = results.is_confirmed
+        is_untried = 0 < len(results.untried) == len(results)
+        write(results)
+        if is_untried:
             self.health.give_back_probe()
-        if confirmed:
+        if is_confirmed:
             self.health.batch_went_well(self.config.batch_size)
 
     def _release_during_outage(self) -> None:
@@ -337,10 +377,11 @@ class RelayRounds:
         if self.writer.unwritten:
             self.writer.finish()
 
-    def _is_full(self, claimed: list[ClaimedMessage], size: int) -> bool:
-        if len(claimed) >= size or claimed[0].taken_over:
+    def _is_full(self, claim: Claim) -> bool:
+        messages = claim.messages
+        if len(messages) >= claim.limit or messages[0].taken_over:
             return True
-        return sum(len(claim.message.payload) for claim in claimed) >= self.config.batch_bytes
+        return sum(len(claimed.message.payload) for claimed in messages) >= self.config.batch_bytes
 
 
 @attrs.define(eq=False)
@@ -461,7 +502,7 @@ class _Prefetch:
     _claimed: list[ClaimedMessage] = attrs.field(factory=list, init=False)
     _error: BaseException | None = attrs.field(default=None, init=False)
 
-    def begin(self, claim: Claim) -> bool:
+    def begin(self, claim: ClaimRows) -> bool:
         """Start the claim and return whether a thread was available."""
         self._task = Task("outbox-claim-ahead", lambda: self._run(claim))
         return self._task.begin(self.start)
@@ -482,7 +523,7 @@ class _Prefetch:
             raise error
         return claimed
 
-    def _run(self, claim: Claim) -> None:
+    def _run(self, claim: ClaimRows) -> None:
         try:
             self._claimed = claim()
         except BaseException as error:  # noqa: BLE001  # re-raised by take()
@@ -512,7 +553,7 @@ class BatchPrefetcher:
     def __bool__(self) -> bool:
         return bool(self._claims)
 
-    def begin(self, claim: Claim, *, one_only: bool = False) -> None:
+    def begin(self, claim: ClaimRows, *, one_only: bool = False) -> None:
         """Start claims until the number outstanding reaches the prefetch depth."""
         limit = min(1, self._depth) if one_only else self._depth
         while len(self._claims) < limit:

@@ -22,10 +22,10 @@ from pragmatic_ddd.ports.outbox_copy import Copied, CopyRequest
 _logger = logging.getLogger(__name__)
 
 _PAUSE_SECONDS = 0.15
-# Older rows are not paced. That bounds the delay for the bulks behind them, and for the outbox's
-# lag. The rows of small commits count as older, because of their head start.
+# Older rows are not paced. That bounds the delay for the large commits behind them, and for the
+# outbox's lag. The rows of small commits count as older, because their due time is backdated.
 _MAX_PACED_AGE = dt.timedelta(seconds=5)
-# A commit that ends a pause is probably small, and its head start puts it first.
+# A commit that ends a pause is probably small, and its backdated due time puts it first.
 _LIMIT_DURING_PAUSE = 10
 _SUSPENSION = Backoff(base=dt.timedelta(milliseconds=500), cap=dt.timedelta(minutes=1))
 _REJECTIONS_TO_WARN = 3

@@ -1,13 +1,7 @@
-"""The relay's main loop: runs rounds while messages are due, and sleeps otherwise.
+"""The relay: sends the rows that the eager publisher has not sent, in rounds.
 
-::
-
-    start() ──▶ round ──nothing claimed──▶ sleep until a message is due, wake() or the next poll
-                ▲   │ claimed                │
-                └───┴────────────────────────┘
-
-One thread drives the loop, although different aggregates may be sent concurrently. Relays
-coordinate only through their claims, so any number can run on any number of hosts.
+``OutboxRelay._run_rounds`` is the algorithm. Relays coordinate only through their claims, so any
+number can run on any number of hosts.
 """
 
 import datetime as dt
@@ -36,7 +30,7 @@ from pragmatic_ddd.application.metrics import NoMetrics, report_round
 from pragmatic_ddd.application.outbox.backoff import RelayErrors
 from pragmatic_ddd.application.outbox.config import OutboxRelayConfig
 from pragmatic_ddd.application.outbox.destination.gate import DestinationGate, gate_for
-from pragmatic_ddd.application.outbox.relay.batches import RelayRound, RelayRounds
+from pragmatic_ddd.application.outbox.relay.batches import BatchSteps, RelayRound
 from pragmatic_ddd.application.outbox.relay.collaborators import RelayCollaborators
 from pragmatic_ddd.application.outbox.relay.copying import CopyRounds
 from pragmatic_ddd.application.outbox.relay.heartbeat import Heartbeat
@@ -46,8 +40,8 @@ from pragmatic_ddd.application.outbox.sending.failure_classification import (
     BrokerHealth,
     ResultClassifier,
 )
-from pragmatic_ddd.application.outbox.sending.ordered import SendStrategy, strategy_for
-from pragmatic_ddd.application.outbox.sending.timeouts import with_limits
+from pragmatic_ddd.application.outbox.sending.ordered import strategy_for
+from pragmatic_ddd.application.outbox.sending.store_calls import with_limits
 from pragmatic_ddd.ports.events import IStoredEventPublisher
 from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath
 from pragmatic_ddd.ports.outbox import IListeningStore, IOutboxStore
@@ -57,6 +51,7 @@ _logger = logging.getLogger(__name__)
 _ZERO = dt.timedelta()
 _MIN_SLEEP = dt.timedelta(milliseconds=1)
 _REFUSED_SLEEP = dt.timedelta(seconds=1)
+_EMPTY_ROUND = RelayRound()
 
 
 @attrs.define(kw_only=True, eq=False)
@@ -103,7 +98,7 @@ class OutboxRelay:
     _running: threading.RLock = attrs.field(init=False)
     _is_running: bool = attrs.field(init=False)
     _is_subscriber_check_due: bool = attrs.field(init=False, repr=False)
-    _rounds: RelayRounds = attrs.field(init=False)
+    _steps: BatchSteps = attrs.field(init=False)
     _copies: CopyRounds | None = attrs.field(default=None, init=False, repr=False)
     _expects_rows: bool = attrs.field(default=False, init=False, repr=False)
     _thread: threading.Thread | None = attrs.field(init=False)
@@ -112,8 +107,8 @@ class OutboxRelay:
         self.config.check_relay(self.store, self.publisher.longest_call)
         self._gate = gate_for(self.store, self.publisher, self.config, self.metrics)
         self._heartbeat = Heartbeat(self.config, self.health)
-        self._limited_store = self._heartbeat.watch_store(
-            with_limits(self.store, self.config, self.metrics, PublishPath.RELAY)
+        self._limited_store = with_limits(
+            self.store, self.config, self.metrics, PublishPath.RELAY, self._heartbeat.store_calls
         )
         self._maintenance = OutboxMaintenance(
             store=self._limited_store,
@@ -140,40 +135,78 @@ class OutboxRelay:
         self._reset()
         reset_in_child(self._reset)
 
-    def _reset(self) -> None:
-        self._wake_up = WakeUp()
-        self._running = threading.RLock()
-        self._is_running = False
-        self._thread = None
-        self._heartbeat.reset()
-        threads = ReusedThreads()
-        self._rounds = RelayRounds(
-            store=self._limited_store,
-            strategy=self._heartbeat.watch_delivery(self._new_strategy(threads)),
-            threads=threads,
-            metrics=self.metrics,
-            health=self.health,
-            config=self.config,
-            is_stopping=self._must_stop_sending,
-            after_round=self._after_round,
-            wake_up=self._wake_up,
-            monotonic=self.monotonic,
-        )
+    def run(self) -> None:
+        """Run rounds in the calling thread until ``stop`` or ``shutdown`` is called.
 
-    def _must_stop_sending(self) -> bool:
-        return self._stopping or (self._gate is not None and self._gate.refusal is not None)
+        Raises:
+            RuntimeError: The relay is already running.
+        """
+        if self._is_running or not self._running.acquire(blocking=False):
+            if self._stopping:
+                return  # shutdown() took the lock just before the first round
+            raise RuntimeError("this relay is already running")
+        try:
+            self._heartbeat.reset()
+            self._is_running = True
+            with nullcontext() if self._gate is None else self._gate.holding(self):
+                self._run_while_listening()
+        finally:
+            self._is_running = False
+            self._running.release()
 
-    def _new_strategy(self, threads: ReusedThreads) -> SendStrategy:
-        classifier = ResultClassifier(
-            health=self.health,
-            backoff=self.config.backoff,
-            max_attempts=self.config.max_attempts,
-            metrics=self.metrics,
-            path=PublishPath.RELAY,
-        )
-        return strategy_for(
-            self.publisher, classifier, self.monotonic, threads.start, self._limited_store
-        )
+    def _run_rounds(self) -> None:
+        """Repeat the steps of a round until the relay is stopped.
+
+        The relay is called single-threaded because one thread decides what to claim and when, so
+        its rounds never compete for rows or overtake each other. Further threads only take over
+        waiting, or a part of one step:
+
+        - ``outbox-claim-ahead`` (up to two) claims the next batches while this one is sent.
+        - ``outbox-relay-send-N`` sends other aggregates, if the event manager allows that.
+        - ``outbox-settle`` records a fully confirmed batch while the next one is sent.
+        - ``outbox-relay-backup`` runs the rounds while a slow send holds this thread, and
+          ``outbox-relay-send`` sends its batches.
+        - ``watchdog-outbox`` detects slow sends and store calls, for the whole process.
+        - ``outbox-destination`` checks that the outbox still belongs to this broker and topic.
+        - ``outbox-listener`` ends the wait when PostgreSQL notifies it of a commit.
+        """
+        steps = self._steps
+        progress = self._collaborators.progress
+        errors = RelayErrors(poll_interval=self.config.poll_interval, metrics=self.metrics)
+        while not self._stopping:
+            self._wake_up.clear()
+            self._heartbeat.expect_round_in(0.0)
+            progress.begin_round()
+            try:
+                delay = self._round_without_claim(follows_error=errors.in_a_row > 0)
+                if delay is None:
+                    # 1. Claim due rows: unclaimed ones, retries, and those whose owner has crashed.
+                    claim = steps.claim()
+                    if claim is None:
+                        progress.record_drained()
+                        summary = _EMPTY_ROUND
+                    else:
+                        # 2. Send each aggregate's messages in order, up to its first failure.
+                        summary, results = steps.send(claim)
+                        # 3. Record each row as sent, to retry, FAILED or released.
+                        steps.record(results)
+                        del claim  # the payloads must not stay in memory during the wait
+                    # 4. Maintain the table: reschedule blocked rows, purge and measure.
+                    self._maintain(summary)
+                    delay = self._pace.delay_after(summary)
+                    progress.end_round(is_full=summary.full)
+                delay = progress.limit_delay(delay)
+                errors.reset()
+                self._heartbeat.round_ended()
+            except BaseException as error:  # the thread's outermost frame
+                if not isinstance(error, Exception) and in_main_thread():
+                    raise  # Ctrl-C, or SystemExit from a signal handler
+                progress.suspend()
+                self._heartbeat.round_ended(error)
+                delay = errors.record(error)
+            # 5. Wait until a row is due, wake() or the next poll. After a batch, go on at once.
+            self._heartbeat.expect_round_in(delay.total_seconds())
+            self._sleep(delay, may_be_woken=not errors.in_a_row)
 
     def run_once(self) -> RelayRound:
         """Claim one batch, send it and record the results.
@@ -196,11 +229,11 @@ class OutboxRelay:
             if self._gate is not None:
                 self._gate.check()
             self._check_subscribers_once()
-            done = self._rounds.once()
+            summary = self._steps.run_once()
         finally:
             self._running.release()
         report_round(self.metrics)
-        return done
+        return summary
 
     def run_maintenance(self) -> None:
         """Delete all rows past retention, reschedule blocked rows and report the backlog.
@@ -224,25 +257,6 @@ class OutboxRelay:
             self._thread = JoinableThread("outbox-relay", self.run)
             self._thread.start()
             call_at_exit(self.shutdown)
-
-    def run(self) -> None:
-        """Run rounds in the calling thread until ``stop`` or ``shutdown`` is called.
-
-        Raises:
-            RuntimeError: The relay is already running.
-        """
-        if self._is_running or not self._running.acquire(blocking=False):
-            if self._stopping:
-                return  # shutdown() took the lock just before the first round
-            raise RuntimeError("this relay is already running")
-        try:
-            self._heartbeat.reset()
-            self._is_running = True
-            with nullcontext() if self._gate is None else self._gate.holding(self):
-                self._run()
-        finally:
-            self._is_running = False
-            self._running.release()
 
     def check_health(self) -> ComponentHealth:
         """Return the relay's liveness and readiness, from any thread and without blocking.
@@ -306,16 +320,52 @@ class OutboxRelay:
     ) -> None:
         self.shutdown()
 
-    def _run(self) -> None:
-        size, interval = self.config.batch_size, self.config.poll_interval
-        _logger.info("outbox relay started: batch size %d, poll interval %s", size, interval)
+    def _reset(self) -> None:
+        self._wake_up = WakeUp()
+        self._running = threading.RLock()
+        self._is_running = False
+        self._thread = None
+        self._heartbeat.reset()
+        threads = ReusedThreads()
+        classifier = ResultClassifier(
+            health=self.health,
+            backoff=self.config.backoff,
+            max_attempts=self.config.max_attempts,
+            metrics=self.metrics,
+            path=PublishPath.RELAY,
+        )
+        self._steps = BatchSteps(
+            store=self._limited_store,
+            strategy=strategy_for(
+                self.publisher, classifier, self.monotonic, threads.start, self._limited_store
+            ),
+            threads=threads,
+            heartbeat=self._heartbeat,
+            metrics=self.metrics,
+            health=self.health,
+            config=self.config,
+            is_stopping=self._must_stop_sending,
+            after_round=self._after_round,
+            wake_up=self._wake_up,
+            monotonic=self.monotonic,
+        )
+
+    def _must_stop_sending(self) -> bool:
+        return self._stopping or (self._gate is not None and self._gate.refusal is not None)
+
+    def _run_while_listening(self) -> None:
+        _logger.info(
+            "outbox relay started: batch size %d, poll interval %s",
+            self.config.batch_size,
+            self.config.poll_interval,
+        )
         store = self.store
         with store.listening(self.wake) if offers(store, IListeningStore) else nullcontext():
             try:
                 self._run_rounds()
             finally:  # also after Ctrl-C
                 try:
-                    self._rounds.end()
+                    self._steps.end()
                 except Exception:
                     _logger.exception("outbox relay could not write all results before stopping")
         _logger.info("outbox relay has stopped")
@@ -326,84 +376,64 @@ class OutboxRelay:
             report_disabled_loggers()
             warn_of_no_subscribers(self.store, self.publisher)
 
-    def _run_rounds(self) -> None:
-        errors = RelayErrors(poll_interval=self.config.poll_interval, metrics=self.metrics)
-        while not self._stopping:
-            self._wake_up.clear()
-            self._heartbeat.expect_round_in(0.0)
-            self._collaborators.progress.begin_round()
-            try:
-                delay = self._round(follows_error=errors.in_a_row > 0)
-                delay = self._collaborators.progress.limit_delay(delay)
-                errors.reset()
-                self._heartbeat.round_ended()
-            except BaseException as error:  # the thread's outermost frame
-                if not isinstance(error, Exception) and in_main_thread():
-                    raise  # Ctrl-C, or SystemExit from a signal handler
-                self._collaborators.progress.suspend()
-                self._heartbeat.round_ended(error)
-                delay = errors.record(error)
-            self._heartbeat.expect_round_in(delay.total_seconds())
-            self._sleep(delay, may_be_woken=not errors.in_a_row)
-
-    def _round(self, *, follows_error: bool) -> dt.timedelta:
-        """Run one round, and return the delay until the next."""
+    def _round_without_claim(self, *, follows_error: bool) -> dt.timedelta | None:
+        """Handle the two special rounds. Return the delay, or ``None`` if the round must claim."""
         if self._gate is not None and not self._gate.may_claim():
+            # The outbox belongs to another destination, so this process must not send its rows.
             self._collaborators.progress.suspend()
-            self._rounds.end()
+            self._steps.end()
             self._collaborators.progress.drained_at = time.monotonic()
             return _REFUSED_SLEEP
         self._check_subscribers_once()
+        # Without a broker, PostgreSQL can pass a batch to its subscribers in one statement.
         copies = self._copies
         if copies is None or not copies.is_available():
-            return self._claim_round(may_prefetch=True)
+            self._steps.may_prefetch = True
+            return None
+        self._steps.may_prefetch = False  # each prefetched batch would prevent the next copy
         # Only a claim finds the row that has caused an error, and lets the others pass.
-        if follows_error or self.health.is_away or self._rounds.has_prefetched:
-            return self._claim_round(may_prefetch=False)
+        if follows_error or self.health.is_away or self._steps.has_prefetched:
+            return None
         return self._copy_round(copies)
 
-    def _claim_round(self, *, may_prefetch: bool) -> dt.timedelta:
-        """Claim and send a batch. Prefetching keeps the following rounds on this path too."""
-        began_at = time.monotonic()
-        done = self._rounds.next(may_prefetch=may_prefetch)
-        if not done.claimed:
-            self._collaborators.progress.drained_at = began_at
-        delay = self._after_round(done)
-        self._collaborators.progress.end_round(is_full=done.full)
-        return delay
-
-    def _copy_round(self, copies: CopyRounds) -> dt.timedelta:
-        """Have the database copy a batch, and claim only if that leaves due rows behind."""
-        began_at = time.monotonic()
-        self._rounds.writer.finish()
+    def _copy_round(self, copies: CopyRounds) -> dt.timedelta | None:
+        """Have the database copy a batch. Return ``None`` if that leaves due rows to a claim."""
+        progress = self._collaborators.progress
+        self._steps.writer.finish()
         expects_rows = self._expects_rows
         self._expects_rows = False
-        if not (expects_rows or copies.copier.has_due_rows()):
-            self._collaborators.progress.drained_at = began_at
-            delay = self._after_round(RelayRound())
-            self._collaborators.progress.end_round(is_full=False)
-            return delay
+        if not expects_rows:
+            has_due_rows = copies.copier.has_due_rows()
+            self._heartbeat.claim_succeeded()
+            if not has_due_rows:
+                progress.record_drained()
+                delay = self._after_round(_EMPTY_ROUND)
+                progress.end_round(is_full=False)
+                return delay
         copied = copies.next()
-        count = 0 if copied is None else len(copied.event_types)
+        if copied is None:
+            return None
+        self._heartbeat.claim_succeeded()
+        count = len(copied.event_types)
         if count:
             self._pace.poll_interval.record_work()
-        if copied is None or copied.needs_claim:
-            return self._claim_round(may_prefetch=False)
+        if copied.needs_claim:
+            return None
         self._maintain(RelayRound(claimed=count, sent=count, full=copied.is_full))
-        self._collaborators.progress.end_round(is_full=copied.is_full)
+        progress.end_round(is_full=copied.is_full)
         if copied.is_full:
             self._expects_rows = True
             return copies.remaining_pause()
-        self._collaborators.progress.drained_at = began_at
+        progress.record_drained()
         return self._pace.delay_until(copied.next_in)
 
-    def _after_round(self, done: RelayRound) -> dt.timedelta:
-        self._maintain(done)
-        return self._pace.delay_after(done)
+    def _after_round(self, summary: RelayRound) -> dt.timedelta:
+        self._maintain(summary)
+        return self._pace.delay_after(summary)
 
-    def _maintain(self, done: RelayRound) -> None:
+    def _maintain(self, summary: RelayRound) -> None:
         report_round(self.metrics)
-        self._maintenance.step(round_was_full=done.full, claimed=done.claimed)
+        self._maintenance.step(round_was_full=summary.full, claimed=summary.claimed)
 
     def _sleep(self, delay: dt.timedelta, *, may_be_woken: bool) -> None:
         end = time.monotonic() + delay.total_seconds()
@@ -428,19 +458,19 @@ class RelayPace:
     health: BrokerHealth
     maintenance: OutboxMaintenance
 
-    def delay_after(self, done: RelayRound) -> dt.timedelta:
+    def delay_after(self, summary: RelayRound) -> dt.timedelta:
         """Return how long to sleep after a round.
 
         Raises:
             OutboxStoreError: The query for the next due message failed.
         """
-        if done.claimed and not self.health.is_away:
+        if summary.claimed and not self.health.is_away:
             self.poll_interval.record_work()
             # More may be due even if the batch was not full: a claim skips rows that it cannot
             # yet prove to be in order, and rows with an expired lease are claimed separately.
             return _ZERO
         probe_in = self.health.probe_in
-        if done.claimed or probe_in > _ZERO:
+        if summary.claimed or probe_in > _ZERO:
             return max(min(self.poll_interval.longest, probe_in), _MIN_SLEEP)
         # A probe that is due but has nothing to send waits like any other round.
         # A shortened interval is under a second, so asking for the next due time is not worthwhile.

@@ -3,7 +3,7 @@
 The relay's thread sends a batch itself and then records all its results at once. If the batch
 takes too long, a backup thread takes over the relay's other duties: it records results as they
 arrive, and claims and starts further batches. It never sends, so no handler can block it. The
-relay's thread resumes when nothing is in flight, so only one of the two ever claims or writes.
+relay's thread resumes when nothing is in flight, so the two never run a round at the same time.
 
 A slow send is never cancelled or repeated. Its row stays claimed and blocks its own aggregate.
 
@@ -105,6 +105,7 @@ class BackupRelay:
         first: The batch that the relay's thread is sending.
         context: The context variables of the relay's thread, on which handlers may rely.
         strategy: Sends the batches.
+        new_batch: Takes messages and their ``Batch.stopped``, and returns their batch.
         start: Runs a task in another thread.
         send_timeout: When a sender stops counting against the event manager's concurrency.
         lease: How long a claim lasts.
@@ -122,6 +123,7 @@ class BackupRelay:
     first: Batch
     context: contextvars.Context
     strategy: SendStrategy
+    new_batch: Callable[[list[ClaimedMessage], Callable[[], bool]], Batch]
     start: StartTask
     send_timeout: dt.timedelta
     lease: dt.timedelta
@@ -262,13 +264,17 @@ class BackupRelay:
             else:
                 to_send.append(claim)
         if to_send:
-            self._add(self.strategy.batch_of(to_send, lambda: stopped() or self._is_stopped()))
+            self._add(self.new_batch(to_send, lambda: stopped() or self._is_stopped()))
         self.record(blocked)
         delay = self.after_claim(len(claimed)).total_seconds()
         self._claim_at = min([time.monotonic() + delay, *self._renew_at.values()])
 
     def _release_for_renewal(self) -> None:
-        """Avoid further expiries: each counts an attempt, so one hung send would use them all."""
+        """Release the rows of long sends, so that the claim that follows renews their leases.
+
+        Each expiry counts an attempt, so one hung send would otherwise use them all. If another
+        relay claims a row first, it sends a duplicate, as it would after an expiry.
+        """
         released = BatchResults()
         for message_id, due_at in list(self._renew_at.items()):
             if time.monotonic() >= due_at:

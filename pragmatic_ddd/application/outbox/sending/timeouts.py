@@ -1,37 +1,24 @@
-"""Timeouts for sends and store calls.
-
-``Watchdog`` is a background thread that detects overdue calls. ``with_limits`` uses it to apply
-``outbox.store-timeout`` to a store, and also passes on ``outbox.batch-bytes``.
+"""The watchdog: a background thread that detects overdue sends and store calls.
 
 The watched call stays in its own thread, and starting or ending a watch wakes no other thread, so
 a call that returns in time costs a few microseconds.
 """
 
 import contextlib
-import datetime as dt
 import functools
 import logging
 import threading
 import time
 from collections.abc import Callable
-from typing import TypeVar, cast
 
 import attrs
 
 from pragmatic_ddd.application.background.process import reset_in_child
-from pragmatic_ddd.application.metrics import record_metric
-from pragmatic_ddd.application.outbox.config import OutboxRelayConfig
-from pragmatic_ddd.application.outbox.store_internals import INTERNALS
-from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath
-from pragmatic_ddd.ports.outbox import StoreCall, current_store_call
-
-StoreT = TypeVar("StoreT")
 
 _logger = logging.getLogger(__name__)
 
 _TICK_SECONDS = 0.1
 _IDLE_SECONDS = 2.0
-_MIN_DEFAULT_STORE_TIMEOUT = dt.timedelta(seconds=2)
 
 # Returns the seconds until it should be called again, or None. Must not block.
 OnOverdue = Callable[[], float | None]
@@ -133,60 +120,3 @@ class Watchdog:
 def watchdog() -> Watchdog:
     """Return the watchdog of this process, which may run hundreds of relays."""
     return Watchdog()
-
-
-def with_limits(
-    store: StoreT, config: OutboxRelayConfig, metrics: IEventMetrics, path: PublishPath
-) -> StoreT:
-    """Return a proxy that runs every method of the store as a ``StoreCall``."""
-    timeout = config.store_timeout or max(config.lease / 4, _MIN_DEFAULT_STORE_TIMEOUT)
-    return cast("StoreT", _LimitedStore(store, config, metrics, path, timeout))
-
-
-@attrs.frozen(eq=False)
-class _LimitedStore:
-    _store: object
-    _config: OutboxRelayConfig
-    _metrics: IEventMetrics
-    _path: PublishPath
-    _timeout: dt.timedelta
-    # Longer timeouts for methods that timed out, so that a slow statement eventually completes.
-    _extended: dict[str, dt.timedelta] = attrs.field(factory=dict)
-
-    def __getattr__(self, name: str) -> object:
-        member = getattr(self._store, name)
-        if name == INTERNALS:
-            return attrs.evolve(self, store=member)
-        return functools.partial(self._call, name, member) if callable(member) else member
-
-    def _call(
-        self, name: str, method: Callable[..., object], /, *args: object, **kwargs: object
-    ) -> object:
-        call = StoreCall(
-            timeout=self._extended.get(name, self._timeout), batch_bytes=self._config.batch_bytes
-        )
-        started = time.monotonic()
-        token = current_store_call.set(call)
-        try:
-            with watchdog().watching(
-                call.timeout.total_seconds(), lambda: self._on_timeout(name, call)
-            ):
-                result = method(*args, **kwargs)
-        finally:
-            current_store_call.reset(token)
-        if self._extended and time.monotonic() - started < self._timeout.total_seconds():
-            self._extended.pop(name, None)
-        return result
-
-    def _on_timeout(self, name: str, call: StoreCall) -> float:
-        self._extended[name] = max(self._timeout, min(call.timeout * 2, self._config.lease))
-        is_interrupted = call.interrupt is not None and call.interrupt()
-        _logger.warning(
-            "outbox %s: the database did not complete %s within %g s (outbox.store-timeout); %s",
-            self._path,
-            name,
-            call.timeout.total_seconds(),
-            "reconnecting" if is_interrupted else "the call cannot be interrupted, still waiting",
-        )
-        record_metric(self._metrics.relay_failed)
-        return call.timeout.total_seconds()

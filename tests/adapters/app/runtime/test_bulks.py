@@ -8,7 +8,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.application.outbox.config import LARGE_COMMIT_SIZE
 from pragmatic_ddd.application.outbox.relay import copying
-from pragmatic_ddd.application.outbox.relay.batches import RelayRound, RelayRounds
+from pragmatic_ddd.application.outbox.relay_progress import RelayProgress
 from pragmatic_ddd.ports.outbox_message import Delivered, FailedTry
 from pragmatic_ddd_local import InMemoryEventManager
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
@@ -259,9 +259,7 @@ def test_once_a_bulk_is_sent_the_shutdown_does_not_wait_for_the_relay(new_engine
         eager = eager_of(app)
         commit(app, *bulk("order"))
         assert eager.wait_until_idle(PATIENCE)
-        monkeypatch.setattr(
-            RelayRounds, "next", lambda *_, **__: RelayRound(claimed=1)
-        )  # a backlog
+        monkeypatch.setattr(RelayProgress, "record_drained", lambda _: None)  # a backlog
 
         assert eager.wait_until_idle(dt.timedelta())
 

@@ -253,7 +253,7 @@ def fail_every_round(relay, monkeypatch, _may_continue):
     def fail(*_arguments, **_options):
         raise OutboxStoreError("the connection was lost")
 
-    monkeypatch.setattr(OutboxRelay, "_round", fail)
+    monkeypatch.setattr(OutboxRelay, "_round_without_claim", fail)
     relay.wake()
 
 

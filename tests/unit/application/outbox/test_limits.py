@@ -94,7 +94,7 @@ def test_the_timeout_and_the_heartbeat_cover_the_internals_of_a_store():
     call = relay._limited_store.internals.copy_due()
 
     assert call.timeout.total_seconds() == 5
-    assert relay._heartbeat.check().is_ready
+    assert relay._heartbeat.store_calls.latest_at > 0
 
 
 def test_run_maintenance_purges_everything_past_retention_each_time():

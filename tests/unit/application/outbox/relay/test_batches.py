@@ -11,7 +11,7 @@ import pytest
 from pragmatic_ddd.application.background.threads import Task, start_task
 from pragmatic_ddd.application.outbox import BrokerHealth, OutboxRelay, OutboxRelayConfig
 from pragmatic_ddd.application.outbox.backoff import Backoff
-from pragmatic_ddd.application.outbox.relay.batches import RelayRounds, _Prefetch
+from pragmatic_ddd.application.outbox.relay.batches import BatchSteps, _Prefetch
 from pragmatic_ddd.errors import BrokerUnavailableError, OutboxStoreError
 from pragmatic_ddd.ports import ClaimedMessage, OutboxMessage, OutboxStatus, Receipt
 from pragmatic_ddd.testing.clock import SettableClock
@@ -24,6 +24,7 @@ from tests.support.outbox_builders import (
     a_message,
     eventually,
     failing,
+    run_round,
     seconds,
     sent_by,
     status,
@@ -96,7 +97,7 @@ def claims_of(store: ConcurrentStore) -> int:
 
 
 def prefetches_of(relay: OutboxRelay) -> Sequence[_Prefetch]:
-    return list(relay._rounds._prefetcher._claims)
+    return list(relay._steps._prefetcher._claims)
 
 
 def prefetch_in_order(relay: OutboxRelay) -> None:
@@ -106,7 +107,7 @@ def prefetch_in_order(relay: OutboxRelay) -> None:
         start_task(task)
         task.join()
 
-    relay._rounds._prefetcher.start = start_and_wait
+    relay._steps._prefetcher.start = start_and_wait
 
 
 def claimed_ahead(store: ConcurrentStore, held: Held, names: Sequence[str] = _NAMES) -> None:
@@ -174,17 +175,16 @@ def test_an_outage_detected_by_the_eager_path_releases_prefetched_batches(
     store_unique(store)
     health = BrokerHealth(monotonic=lambda: 0.0)  # no probe is ever due
     relay = OutboxRelay(store=store, publisher=publisher, config=_CONFIG, health=health)
-    rounds = relay._rounds
     held = Held()
     publisher.on("m2", held)
     with ThreadPoolExecutor(1) as pool:
-        done = pool.submit(rounds.next)
+        done = pool.submit(run_round, relay)
         claimed_ahead(store, held)
         held.may_end.set()
         assert done.result().sent == 2
     health.failed("of the eager path", BrokerUnavailableError("e", "topic", "refused"))
 
-    assert rounds.next().claimed == 0
+    assert run_round(relay).claimed == 0
 
     assert sent_by(publisher) == ["m1", "m2"]
     assert store.unclaimed([3, 4]) == {3, 4}
@@ -232,9 +232,8 @@ def test_a_failed_prefetch_is_retried(
 
 
 def test_nothing_is_prefetched_after_a_slow_batch(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(
-        f"{RelayRounds.__module__}.SLOW_BATCH_SECONDS", 600
-    )  # a backup thread claims
+    # A slow batch would start a backup thread, which claims too.
+    monkeypatch.setattr(f"{BatchSteps.__module__}.SLOW_BATCH_SECONDS", 600)
     sent = []
 
     def now() -> float:
@@ -312,11 +311,11 @@ def test_an_expired_row_is_sent_only_after_all_results_are_written(
         return confirm()
 
     publisher.on("suspect", note)
-    rounds = OutboxRelay(store=store, publisher=publisher, config=_CONFIG)._rounds
+    relay = OutboxRelay(store=store, publisher=publisher, config=_CONFIG)
     with ThreadPoolExecutor(1) as pool:
-        assert pool.submit(rounds.next).result().sent == 2
+        assert pool.submit(run_round, relay).result().sent == 2
         assert gate.is_reached.wait(DEADLINE.total_seconds())
-        done = pool.submit(rounds.next)
+        done = pool.submit(run_round, relay)
         assert not was_sent.wait(0.1), "a crash could lose the results of m1 and m2"
         gate.open()
         assert done.result().sent == 1
@@ -330,9 +329,9 @@ def test_an_expired_row_is_claimed_alone(
     store_expired(store, clock, *_NAMES)
     held = Held()
     publisher.on("m2", held)
-    rounds = OutboxRelay(store=store, publisher=publisher, config=_CONFIG)._rounds
+    relay = OutboxRelay(store=store, publisher=publisher, config=_CONFIG)
     with ThreadPoolExecutor(1) as pool:
-        done = pool.submit(rounds.next)
+        done = pool.submit(run_round, relay)
         assert held.has_begun.wait(DEADLINE.total_seconds())
         claims = claims_of(store)
         held.may_end.set()
@@ -359,14 +358,14 @@ def test_no_other_row_is_held_while_an_expired_one_is_sent(
     relay = OutboxRelay(store=store, publisher=publisher, config=_CONFIG)
     prefetch_in_order(relay)
     for _ in range(3):
-        relay._rounds.next()
+        run_round(relay)
 
     assert beside == [OutboxStatus.PENDING] * 2, "the other prefetched batch was released"
     assert sorted(sent_by(publisher)) == [*_NAMES, "suspect"]
 
 
 def prefetch_depth(relay: OutboxRelay) -> int:
-    return relay._rounds._prefetcher._depth
+    return relay._steps._prefetcher._depth
 
 
 def test_a_partial_batch_reduces_the_prefetch_depth(
@@ -376,9 +375,9 @@ def test_a_partial_batch_reduces_the_prefetch_depth(
     assert prefetch_depth(relay) == 2
     store_unique(store, ["m1"])
 
-    relay._rounds.next()
+    run_round(relay)
     assert prefetch_depth(relay) == 1
-    relay._rounds.next()
+    run_round(relay)
     assert prefetch_depth(relay) == 2, "the outbox is empty"
 
 
@@ -388,7 +387,7 @@ def test_an_expired_row_claimed_alone_does_not_change_the_prefetch_depth(
     store_expired(store, clock, "suspect")
     relay = OutboxRelay(store=store, publisher=publisher, config=_CONFIG)
 
-    assert relay._rounds.next().sent == 1
+    assert run_round(relay).sent == 1
     assert prefetch_depth(relay) == 2
 
 
@@ -400,7 +399,7 @@ def test_a_failed_prefetch_releases_the_other_batches_and_keeps_the_depth(
     held = Held()
     publisher.on("m1", held)
     with ThreadPoolExecutor(1) as pool:
-        done = pool.submit(relay._rounds.next)
+        done = pool.submit(run_round, relay)
         assert held.has_begun.wait(DEADLINE.total_seconds())
         eventually(
             lambda: (
@@ -415,7 +414,7 @@ def test_a_failed_prefetch_releases_the_other_batches_and_keeps_the_depth(
     prefetches_of(relay)[0]._error = OutboxStoreError("away")
 
     with pytest.raises(OutboxStoreError, match="away"):
-        relay._rounds.next()
+        run_round(relay)
 
     owned = {3, 4, 5, 6} - store.unclaimed([3, 4, 5, 6])
     assert len(owned) == 2, "of the claim that failed"
@@ -426,21 +425,21 @@ def test_a_prefetch_passes_the_token_of_the_batch_being_marked_sent(
     store: ConcurrentStore, publisher: ScriptedPublisher, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store_unique(store, _SIX)
-    rounds = OutboxRelay(store=store, publisher=publisher, config=_CONFIG)._rounds
+    relay = OutboxRelay(store=store, publisher=publisher, config=_CONFIG)
     tokens: list[str | None] = []
-    claim = rounds._claim_pending
+    claim = relay._steps._claim_pending
 
     def noting(size: int, confirmed_token: str | None) -> list[ClaimedMessage]:
         tokens.append(confirmed_token)
         return claim(size, confirmed_token)
 
-    monkeypatch.setattr(RelayRounds, "_claim_pending", lambda _, *given: noting(*given))
-    rounds._prefetcher._depth = 1
-    rounds.next()
-    first = rounds.writer.confirmed_token
-    rounds.next()
-    rounds.next()
-    rounds.end()
+    monkeypatch.setattr(BatchSteps, "_claim_pending", lambda _, *given: noting(*given))
+    relay._steps._prefetcher._depth = 1
+    run_round(relay)
+    first = relay._steps.writer.confirmed_token
+    run_round(relay)
+    run_round(relay)
+    relay._steps.end()
 
     assert first is not None
     assert tokens[:3] == [None, None, first]
@@ -459,7 +458,7 @@ def test_an_outage_that_begins_while_a_batch_is_claimed_stops_it(
 
     store.before = begins
 
-    for done in (relay._rounds.next(), relay.run_once()):
+    for done in (run_round(relay), relay.run_once()):
         assert (done.sent, done.failed) == (0, 0)
     assert publisher.tried == []
     assert store.unclaimed([1, 2, 3, 4]) == {1, 2, 3, 4}
@@ -480,7 +479,7 @@ def test_ctrl_c_while_a_prefetch_starts_releases_it_and_the_current_batch(
             threads[0].join()
         raise KeyboardInterrupt
 
-    relay._rounds._prefetcher.start = interrupted
+    relay._steps._prefetcher.start = interrupted
 
     with pytest.raises(KeyboardInterrupt):
         relay.run()
@@ -518,7 +517,7 @@ def test_threads_are_reused_between_batches_and_end_at_shutdown(
     store: ConcurrentStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # A slow batch would start a backup thread, which needs more threads.
-    monkeypatch.setattr(f"{RelayRounds.__module__}.SLOW_BATCH_SECONDS", 600)
+    monkeypatch.setattr(f"{BatchSteps.__module__}.SLOW_BATCH_SECONDS", 600)
     store_pairs(store, 30)
     publisher = InPairs()
     relay = OutboxRelay(store=store, publisher=publisher, config=_CONFIG)

@@ -3,12 +3,15 @@
 import threading
 import time
 
+import attrs
 import pytest
 
 from pragmatic_ddd.application.outbox import OutboxRelay, OutboxRelayConfig
 from pragmatic_ddd.application.outbox.relay import heartbeat
-from pragmatic_ddd.application.outbox.sending import ordered, results
+from pragmatic_ddd.application.outbox.relay.collaborators import RelayCollaborators
+from pragmatic_ddd.application.outbox.sending import ordered, results, store_calls
 from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError
+from pragmatic_ddd.ports.outbox_copy import Copied
 from pragmatic_ddd.testing.faults import ScriptedPublisher, takes, unavailable, waits_for
 from pragmatic_ddd_local import CountingMetrics, InMemoryOutboxStore
 from tests.support.outbox_builders import a_message, eventually, seconds
@@ -28,7 +31,7 @@ class Clock:
 @pytest.fixture
 def clock(monkeypatch):
     clock = Clock()
-    for module in (heartbeat, results, ordered):
+    for module in (heartbeat, results, ordered, store_calls):
         monkeypatch.setattr(module, "time", clock)
     return clock
 
@@ -89,7 +92,7 @@ def test_a_relay_is_live_only_while_it_runs_however_long_it_sleeps(clock, sleeps
     assert becomes(relay, "not running") == (False, False)
 
 
-def test_a_send_that_hangs_is_a_stall_although_a_stand_in_keeps_claiming():
+def test_a_send_that_hangs_is_a_stall_although_a_backup_thread_keeps_claiming():
     store, publisher, gate = InMemoryOutboxStore(), a_publisher(), threading.Event()
     store.store([a_message()])
     publisher.next(waits_for(gate))
@@ -114,6 +117,85 @@ def test_a_relay_that_hangs_elsewhere_is_stalled():
         finally:
             gate.set()
         assert becomes(relay, "running") == (True, True)
+
+
+@attrs.frozen
+class Copier:
+    finds_rows: bool
+
+    def is_available(self):
+        return True
+
+    def has_due_rows(self):
+        return self.finds_rows
+
+    def copy(self, _request):
+        return Copied(
+            event_types=[],
+            sent=[],
+            queues=[],
+            waiting=[],
+            needs_claim=False,
+            is_full=False,
+            next_in=None,
+            last_in_line=None,
+            due_for=seconds(0),
+        )
+
+
+@pytest.mark.parametrize(
+    ("new_copier", "is_woken"),
+    [
+        pytest.param(None, False, id="claim"),
+        pytest.param(lambda *_: Copier(finds_rows=False), False, id="nothing to copy"),
+        pytest.param(lambda *_: Copier(finds_rows=True), True, id="copy"),
+    ],
+)
+def test_a_relay_is_ready_during_a_long_first_round_once_the_store_answers(new_copier, is_woken):
+    is_measuring = threading.Event()
+    gate = threading.Event()
+
+    class Hanging(CountingMetrics):
+        def backlog(self, backlog):
+            is_measuring.set()
+            gate.wait(30)
+
+    relay = OutboxRelay(
+        store=InMemoryOutboxStore(),
+        publisher=a_publisher(),
+        metrics=Hanging(),
+        _collaborators=RelayCollaborators(new_copier=new_copier),
+    )
+    if is_woken:
+        relay.wake()
+
+    with relay:
+        try:
+            eventually(is_measuring.is_set)
+            assert relay.check_health().is_ready
+        finally:
+            gate.set()
+
+
+def test_a_failed_claim_of_the_backup_thread_makes_the_relay_not_ready():
+    gate = threading.Event()
+
+    class DownDuringTheSend(InMemoryOutboxStore):
+        def claim_pending(self, **arguments):
+            if publisher.tried:
+                raise OutboxStoreError("the connection was lost")
+            return super().claim_pending(**arguments)
+
+    store = DownDuringTheSend()
+    store.store([a_message()])
+    publisher = a_publisher()
+    publisher.next(waits_for(gate))
+
+    with a_relay(store, publisher, send_timeout=seconds(0.01), stall_timeout=seconds(60)) as relay:
+        try:
+            assert becomes(relay, "the last round failed with OutboxStoreError") == (True, False)
+        finally:
+            gate.set()
 
 
 def test_a_broker_outage_is_not_a_stall(clock, sleeps):

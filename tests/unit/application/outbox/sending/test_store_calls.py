@@ -9,7 +9,7 @@ import pytest
 
 from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.application.outbox import OutboxRelayConfig
-from pragmatic_ddd.application.outbox.sending import timeouts
+from pragmatic_ddd.application.outbox.sending import store_calls, timeouts
 from pragmatic_ddd.ports import PublishPath
 from pragmatic_ddd.ports.outbox import current_store_call
 from tests.support.waiting import eventually
@@ -50,13 +50,14 @@ class Store:
 
 
 def limited(store):
-    return timeouts.with_limits(store, CONFIG, NoMetrics(), PublishPath.RELAY)
+    return store_calls.with_limits(store, CONFIG, NoMetrics(), PublishPath.RELAY)
 
 
 @pytest.fixture
 def clock(monkeypatch):
     clock = LateClock()
     monkeypatch.setattr(timeouts, "time", clock)
+    monkeypatch.setattr(store_calls, "time", clock)
     return clock
 
 
