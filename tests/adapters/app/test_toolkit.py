@@ -456,10 +456,8 @@ def test_a_joined_command_does_not_pass_its_operation_to_the_next_one(observer):
     with an_app(observer, roles=[]).session() as session:
         order = commands_in(session).execute(load, pay_as_operation)
         commands_in(session).execute(order, Order.ship)
-        assert [event.operation_code for event in order.triggered_events.snapshot()] == [
-            "pay",
-            None,
-        ]
+        events = order.triggered_events.snapshot()
+        assert [event.operation_code for event in events] == ["pay", None]
 
 
 @pytest.mark.parametrize("driver", ONE_DRIVER_PER_DATABASE)

@@ -74,11 +74,8 @@ def test_each_attempt_and_its_events_continue_the_trace(
     attempts = of("ship", spans)
     assert parents(attempts) == [ids(request.get_span_context())] * 3
     assert [ids(attempt.context) for attempt in attempts] == current
-    assert [attempt.attributes.get("error.type") for attempt in attempts] == [
-        "KeyError",
-        None,
-        None,
-    ]
+    error_types = [attempt.attributes.get("error.type") for attempt in attempts]
+    assert error_types == ["KeyError", None, None]
     assert parents(of("mail", spans)) == current[-1:]
     assert attempts[0].name == f"process {broker.get('topic', Paid.event_type)}"
     assert attempts[0].attributes.get("messaging.consumer.group.name") == broker.get("group")

@@ -336,10 +336,8 @@ def test_each_tried_message_of_a_run_has_a_span(local_traces, base):
     tracing = Tracing(local_traces.provider)
     events, run = tracing.event_manager(Runs(_SERIALIZER)), [a_message(1)] * 3
 
-    assert [len(run_results) for run_results in events.publish_runs([run, [a_message(2)] * 2])] == [
-        2,
-        1,
-    ]
+    results = events.publish_runs([run, [a_message(2)] * 2])
+    assert [len(run_results) for run_results in results] == [2, 1]
     with pytest.raises(TimeoutError):
         events.publish_runs([run])
 

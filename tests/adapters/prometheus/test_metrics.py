@@ -59,10 +59,8 @@ def test_timers_and_sagas_are_recorded_and_a_relay_keeps_the_saga_gauges(metrics
     assert total(metrics, "timer_oldest_overdue_age_seconds") == 60
     assert total(metrics, "timers_fired_total", kind="timeout", event_type="overdue") == 1
     assert total(metrics, "timer_lateness_seconds_sum", kind="timeout") == 30
-    assert [total(metrics, "saga_instances", state=state) for state in ("running", "waiting")] == [
-        3,
-        2,
-    ]
+    assert total(metrics, "saga_instances", state="running") == 3
+    assert total(metrics, "saga_instances", state="waiting") == 2
     assert total(metrics, "saga_oldest_running_age_seconds", saga="checkout") == 120
     assert total(metrics, "saga_events_ignored_total", saga="checkout", reason="completed") == 1
     assert total(metrics, "messages_unrecognized_total", group="shop") == 1

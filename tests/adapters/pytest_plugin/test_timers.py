@@ -119,10 +119,8 @@ def test_equal_absolute_times_fire_together_and_the_end_of_a_day_stays_exact(app
     with app.engine.connect() as connection:
         times = connection.scalars(sa.select(durable_tables(Base.metadata).timers.c.fire_at))
         assert len(set(times)) == 2
-    assert {event.aggregate_id for event in outbox.advance(end - outbox.now - INSTANT)} == {
-        "a",
-        "b",
-    }
+    fired = outbox.advance(end - outbox.now - INSTANT)
+    assert {event.aggregate_id for event in fired} == {"a", "b"}
     assert_events(outbox.advance(INSTANT), [Due(aggregate_id="end")])
 
 

@@ -69,12 +69,8 @@ def test_discarded_events_are_counted_and_logged_once_per_type(space, caplog):
         )
         manager.publish(an_order_paid())
 
-    assert [receipt.text.startswith("discarded") for receipt in receipts] == [
-        True,
-        False,
-        True,
-        True,
-    ]
+    is_discarded = [receipt.text.startswith("discarded") for receipt in receipts]
+    assert is_discarded == [True, False, True, True]
     assert len(space.client.messages(queue)) == 1
     assert [
         metrics.count("event_discarded", event_type=event_type) for event_type in types[1:]

@@ -180,10 +180,8 @@ def test_subscribers_are_registered_before_the_start(topic: str) -> None:
     manager.register_subscriber("first", OrderPaid, print)
     manager.register_subscriber("then", OrderPaid, print, depends_on=["first"])
 
-    assert [subscriber.code for subscriber in manager.subscribers()["shop.order.paid"]] == [
-        "first",
-        "then",
-    ]
+    subscribers = manager.subscribers()["shop.order.paid"]
+    assert [subscriber.code for subscriber in subscribers] == ["first", "then"]
     assert manager.dependencies() == {"shop.order.paid": (("first", "then"),)}
     with pytest.raises(SubscriptionError, match="already"):
         manager.register_subscriber("first", OrderPaid, print)

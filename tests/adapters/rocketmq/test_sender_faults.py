@@ -76,12 +76,8 @@ def names(server, broker):
 
 
 def _results(manager, *aggregates):
-    return [
-        result
-        for (result,) in manager.publish_runs(
-            [[_event(aggregate_id)] for aggregate_id in aggregates]
-        )
-    ]
+    runs = [[_event(aggregate_id)] for aggregate_id in aggregates]
+    return [result for (result,) in manager.publish_runs(runs)]
 
 
 def _kinds(manager, *aggregates):

@@ -108,12 +108,8 @@ def test_a_grpc_consumer_reads_the_builtin_senders_batches_in_order(monkeypatch)
         found = calls.wait_for(4 * len(aggregates), 60)
 
     for aggregate in aggregates:
-        assert [event.total for _, event in found if event.aggregate_id == aggregate] == [
-            0,
-            1,
-            2,
-            3,
-        ]
+        totals = [event.total for _, event in found if event.aggregate_id == aggregate]
+        assert totals == [0, 1, 2, 3]
 
 
 def test_a_message_is_the_same_through_both_channels() -> None:
