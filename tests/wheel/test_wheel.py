@@ -78,14 +78,17 @@ def test_pyproject_lists_every_adapter(pyproject: dict[str, Any]) -> None:
 
 def test_the_import_rules_know_every_adapter(pyproject: dict[str, Any]) -> None:
     rules = pyproject["tool"]["importlinter"]
-    (independence,) = (c for c in rules["contracts"] if c["type"] == "independence")
+    # Packages that share a layer, separated by "|", may not import each other.
+    (layers,) = (
+        contract["layers"]
+        for contract in rules["contracts"]
+        if "pragmatic_ddd" in contract.get("layers", ())
+    )
 
     assert rules["root_packages"] == ["pragmatic_ddd", *_ADAPTERS]
     above_the_adapters = {f"pragmatic_ddd_{name}" for name in ("app", "cli", "console", "pytest")}
     other_layers = {*above_the_adapters, "pragmatic_ddd_cdc", "pragmatic_ddd_rocketmq_remoting"}
-    assert independence["modules"] == [
-        adapter for adapter in _ADAPTERS if adapter not in other_layers
-    ]
+    assert " | ".join(adapter for adapter in _ADAPTERS if adapter not in other_layers) in layers
 
 
 def test_the_extra_all_includes_every_compatible_extra(pyproject: dict[str, Any]) -> None:
