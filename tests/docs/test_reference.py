@@ -26,7 +26,7 @@ def test_only_the_pages_about_releases_name_a_release() -> None:
     current = project["project"]["version"].partition(".dev")[0]
     changelog = (docs.parent / "CHANGELOG.md").read_text(encoding="utf-8")
     released = re.findall(r"^## \[?(\d+\.\d+\.\d+)", changelog, re.MULTILINE)
-    exempt = ("adr/", "reference/benchmarks.md")
+    exempt = ("adr/", "reference/benchmarks.md", "upgrading-older.md")
 
     mentions = []
     for page in sorted(docs.rglob("*.md")):
