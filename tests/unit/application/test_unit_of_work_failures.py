@@ -5,7 +5,8 @@ import pytest
 from pragmatic_ddd.application.unit_of_work import UnitOfWork
 from pragmatic_ddd.domain import invariant
 from pragmatic_ddd.errors import ConcurrencyError, DomainError, UnitOfWorkError
-from tests.unit.application.orders import ORDER_RULES, Invoice, Order, Shop
+from tests.support.warning_codes import warning_codes
+from tests.unit.application.orders import ORDER_RULES, Invoice, Order, OrderRules, Shop
 
 
 class FilledOrder(Order):
@@ -63,6 +64,21 @@ def test_a_data_sync_hook_that_breaks_a_rule_fails_the_commit(shop: Shop) -> Non
             work.commit()
 
     assert shop.orders.find_by_id("o1") is None
+
+
+def test_a_broken_rule_that_the_data_sync_hook_records_is_stored_with_one_warning(shop, caplog):
+    class CheckedOrder(Order):
+        def trigger_data_sync_hook(self):
+            self.add_broken_rule(OrderRules.NO_LINES)
+
+    for order_id in ("o1", "o2"):
+        with shop.work() as work:
+            work.add(CheckedOrder.place(order_id))
+            work.commit()
+
+    assert shop.orders.find_by_id("o2") is not None
+    assert warning_codes(caplog) == ["broken-rule-stored"]
+    assert OrderRules.NO_LINES.code in caplog.text
 
 
 def test_a_rule_does_not_apply_to_a_later_unit_of_work(shop: Shop) -> None:
