@@ -10,8 +10,12 @@ must *claim* a row before it sends it:
   expiry therefore cannot overwrite the result of the row's new owner.
 - The eager publisher's claim is part of the INSERT, and lasts for the *grace period*. It keeps
   relays from sending a new row a second time. Any later claim lasts for the *lease*.
-- After a crash, the claim expires, and a relay claims the row with a new token. The broker may
-  already have the message, so it is delivered at least once. The expiry counts as an attempt.
+- After a crash, the claim expires, and a relay claims the row with a new token (``taken_over``).
+  The broker may already have the message, so it is delivered at least once. The expiry counts as an
+  attempt, so a message that crashes every sender ends as FAILED.
+
+*Without a broker*, an ``Application`` sends an event by storing it for its durable subscribers, in
+the same database.
 
 ``IOutboxStore``, in ``ports/outbox.py``, is the contract for these rules. To follow a message, read
 ``eager/publisher.py`` and then ``OutboxRelay._run_rounds`` in ``relay/loop.py``::

@@ -1,6 +1,6 @@
 """The eager publisher: sends stored events right after their commit, on a bounded thread pool.
 
-An event takes five steps, in three threads. They appear in this order in the file:
+These steps lead from the commit to the recorded result. The file has them in this order:
 
 1. Before the INSERT, ``reserve`` takes room in the queue and creates a claim token. The store
    inserts the rows already claimed, unless an earlier row of their aggregate is still unsent.
@@ -10,7 +10,8 @@ An event takes five steps, in three threads. They appear in this order in the fi
 4. The coordinator, ``Coordinator.run``, records the results of all workers together. Without a
    broker, the send has usually marked the rows as sent already, and this step is skipped.
 5. The coordinator also claims the rows that were inserted unclaimed, as soon as their
-   predecessors have been sent. Their lane then returns to step 3.
+   predecessors have been sent. Their lane then returns to step 3. If it cannot claim them within
+   the grace period, it leaves them to the relay.
 
 If a step fails or the process crashes, the rows are still in the outbox, and a relay sends them.
 
@@ -408,7 +409,7 @@ class EagerOutboxPublisher:
         return Coordinator(
             queue=queue,
             store=self._limited_store,
-            lone_claims=internals_of(self._limited_store) if may_bypass_claim(self.store) else None,
+            single_claims=internals_of(self._limited_store) if may_bypass_claim(self.store) else None,
             config=self.config,
             health=self.health,
             metrics=self.metrics,
@@ -534,7 +535,7 @@ class Coordinator:
     Attributes:
         queue: The queue shared by all of the publisher's threads.
         store: The outbox store.
-        lone_claims: Claims a single row faster, if it may replace the store's ``claim``.
+        single_claims: Claims a single row faster, if it may replace the store's ``claim``.
         config: Provides the lease and the batch size for claims.
         health: Suspends claiming while the broker is unavailable.
         metrics: Counts results and errors.
@@ -544,7 +545,7 @@ class Coordinator:
 
     queue: EagerQueue
     store: IOutboxStore
-    lone_claims: IStoreInternals | None
+    single_claims: IStoreInternals | None
     config: OutboxRelayConfig
     health: BrokerHealth
     metrics: IEventMetrics
@@ -603,7 +604,7 @@ class Coordinator:
         No retry follows such a failure, so nothing else would count them or end the outage.
 
         Nothing is written for them. SENT may be visible on the primary alone, and a confirmation
-        could then reach a promoted standby that has no strategy. There, the row is still unsent,
+        could then reach a promoted standby that has no delivery. There, the row is still unsent,
         and the relay takes it when its claim expires.
         """
         for finished in self._finished:
@@ -657,8 +658,8 @@ class Coordinator:
     def _claim_rows(self, wanted: Sequence[DueClaim]) -> list[ClaimedMessage]:
         rows = [row for request in wanted for row in request.ids]
         first = wanted[0].first
-        if self.lone_claims is not None and rows == [first.id]:
-            claimed = self.lone_claims.claim_single(first, lease=self.config.lease)
+        if self.single_claims is not None and rows == [first.id]:
+            claimed = self.single_claims.claim_single(first, lease=self.config.lease)
             if claimed is not None:
                 return claimed
         return self.store.claim(rows, lease=self.config.lease)

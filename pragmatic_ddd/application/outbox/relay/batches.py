@@ -90,7 +90,7 @@ class RelayRound:
 
 
 @attrs.frozen(eq=False)
-class Claim:
+class ClaimedBatch:
     """The result of a round's first step.
 
     Attributes:
@@ -146,7 +146,7 @@ class BatchSteps:
         self.writer = ResultWriter(self.store, self.metrics, PublishPath.RELAY, start=start)
         self._prefetcher = BatchPrefetcher(start=start)
 
-    def claim(self) -> Claim | None:
+    def claim(self) -> ClaimedBatch | None:
         """Take a prefetched batch or claim one, and start prefetching. ``None`` if nothing is due.
 
         All earlier results are written before a claim starts, except a fully confirmed batch.
@@ -168,9 +168,11 @@ class BatchSteps:
             self.writer.finish()
             return None
         self._prepare_to_send(claimed)
-        return Claim(claimed, limit, setbacks)
+        return ClaimedBatch(claimed, limit, setbacks)
 
-    def send(self, claim: Claim, *, may_claim: bool = True) -> tuple[RelayRound, BatchResults]:
+    def send(
+        self, claim: ClaimedBatch, *, may_claim: bool = True
+    ) -> tuple[RelayRound, BatchResults]:
         """Send a batch and return its summary and its unwritten results.
 
         Args:
@@ -210,7 +212,7 @@ class BatchSteps:
         if not claimed:
             return RelayRound()
         try:
-            summary, results = self.send(Claim(claimed, limit, setbacks), may_claim=False)
+            summary, results = self.send(ClaimedBatch(claimed, limit, setbacks), may_claim=False)
         finally:
             self.threads.end()
         self._write(results, self.writer.write)
@@ -377,7 +379,7 @@ class BatchSteps:
         if self.writer.unwritten:
             self.writer.finish()
 
-    def _is_full(self, claim: Claim) -> bool:
+    def _is_full(self, claim: ClaimedBatch) -> bool:
         messages = claim.messages
         if len(messages) >= claim.limit or messages[0].taken_over:
             return True
@@ -436,7 +438,7 @@ class ResultWriter:
             return
         self._finish_before(outcome)
         token = outcome.sent[0].claimed.claim_token
-        task = self._task = Task("outbox-settle", lambda: self._write_or_log(outcome))
+        task = self._task = Task("outbox-record", lambda: self._write_or_log(outcome))
         try:
             has_begun = task.begin(self.start)
         except BaseException:  # Ctrl-C
@@ -504,7 +506,7 @@ class _Prefetch:
 
     def begin(self, claim: ClaimRows) -> bool:
         """Start the claim and return whether a thread was available."""
-        self._task = Task("outbox-claim-ahead", lambda: self._run(claim))
+        self._task = Task("outbox-prefetch", lambda: self._run(claim))
         return self._task.begin(self.start)
 
     def take(self) -> list[ClaimedMessage]:

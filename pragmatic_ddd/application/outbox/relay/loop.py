@@ -157,15 +157,15 @@ class OutboxRelay:
     def _run_rounds(self) -> None:
         """Repeat the steps of a round until the relay is stopped.
 
-        The relay is called single-threaded because one thread decides what to claim and when, so
-        its rounds never compete for rows or overtake each other. Further threads only take over
-        waiting, or a part of one step:
+        The relay is called single-threaded because only one thread at a time runs rounds, and so
+        decides what to claim and when. That is ``outbox-relay``, or the caller of ``run``. The
+        further threads wait, do a part of one step, or replace it for a while:
 
-        - ``outbox-claim-ahead`` (up to two) claims the next batches while this one is sent.
+        - ``outbox-prefetch`` (up to two) claims the next batches while this one is sent.
         - ``outbox-relay-send-N`` sends other aggregates, if the event manager allows that.
-        - ``outbox-settle`` records a fully confirmed batch while the next one is sent.
-        - ``outbox-relay-backup`` runs the rounds while a slow send holds this thread, and
-          ``outbox-relay-send`` sends its batches.
+        - ``outbox-record`` records a fully confirmed batch while the next one is sent.
+        - ``outbox-relay-backup`` runs the rounds while a slow send holds the relay's thread, and
+          ``outbox-backup-send`` sends its batches.
         - ``watchdog-outbox`` detects slow sends and store calls, for the whole process.
         - ``outbox-destination`` checks that the outbox still belongs to this broker and topic.
         - ``outbox-listener`` ends the wait when PostgreSQL notifies it of a commit.
