@@ -409,7 +409,9 @@ class EagerOutboxPublisher:
         return Coordinator(
             queue=queue,
             store=self._limited_store,
-            single_claims=internals_of(self._limited_store) if may_bypass_claim(self.store) else None,
+            single_claims=internals_of(self._limited_store)
+            if may_bypass_claim(self.store)
+            else None,
             config=self.config,
             health=self.health,
             metrics=self.metrics,
