@@ -35,7 +35,7 @@ class Backend:
     Attributes:
         name: The name of its main SQLAlchemy dialect.
         syntax: The pieces from which shared statements are built.
-        outbox: Returns the statements for an outbox table and a backdating in seconds.
+        outbox: Returns the statements for an outbox table, given the seconds to backdate rows by.
         cdc: Returns those for change data capture. ``None`` if no connector reads this database.
         connections: The limits, settings and idle timeouts of connections.
         server: Finds and ends sessions. ``None`` if the database runs inside the process.

@@ -4,18 +4,15 @@ A commit inserts each event as a PENDING row. The eager publisher sends it right
 and a relay sends whatever is left by a crash, an outage or a full queue. On both paths, a process
 must *claim* a row before it sends it:
 
-- A claim writes a random ``claim_token`` and an expiry time into the row. Until then, no one else
-  can claim that row or a later row of its aggregate, which keeps the order.
+- A claim writes a random ``claim_token`` and an expiry time into the row. Until it expires or is
+  released, no other sender can claim that row or a later row of its aggregate. That keeps order.
 - The store accepts a result only with the row's current token. A process that has stalled past the
   expiry therefore cannot overwrite the result of the row's new owner.
-- The eager publisher's claim is part of the INSERT, and lasts for the *grace period*. It keeps
-  relays from sending a new row a second time. Any later claim lasts for the *lease*.
+- The eager publisher's claim is usually part of the INSERT, and then lasts for the *grace period*.
+  It keeps relays from sending a new row a second time. Any later claim lasts for the *lease*.
 - After a crash, the claim expires, and a relay claims the row with a new token (``taken_over``).
-  The broker may already have the message, so it is delivered at least once. The expiry counts as an
-  attempt, so a message that crashes every sender ends as FAILED.
-
-*Without a broker*, an ``Application`` sends an event by storing it for its durable subscribers, in
-the same database.
+  The broker may already have the message, so it is delivered at least once. An expiry that no
+  outage explains counts as an attempt, so a message that crashes every sender ends as FAILED.
 
 ``IOutboxStore``, in ``ports/outbox.py``, is the contract for these rules. To follow a message, read
 ``eager/publisher.py`` and then ``OutboxRelay._run_rounds`` in ``relay/loop.py``::
@@ -42,6 +39,9 @@ the same database.
     config                       the settings of both paths
     destination/                 stops a process that would send to another broker or topic
     confirmation                 with change data capture: marks what the connector has sent
+
+Without a broker, an ``Application`` sends an event by storing it for its durable subscribers, in
+the same database.
 """
 
 from pragmatic_ddd import _moved_modules

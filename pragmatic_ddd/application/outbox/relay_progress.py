@@ -35,7 +35,7 @@ class RelayProgress:
         self._busy_since = min(self._busy_since, self._round_began_at)
 
     def record_drained(self) -> None:
-        """Record that the current round has left no due row."""
+        """Record that the current round has found nothing more that it may send."""
         self.drained_at = self._round_began_at
 
     def end_round(self, *, is_full: bool) -> None:

@@ -2,10 +2,11 @@
 
 These steps lead from the commit to the recorded result. The file has them in this order:
 
-1. Before the INSERT, ``reserve`` takes room in the queue and creates a claim token. The store
-   inserts the rows already claimed, unless an earlier row of their aggregate is still unsent.
+1. Before the INSERT, ``reserve`` takes capacity in the queue and creates a claim token. With that
+   token, the store inserts a row already claimed if its aggregate is versioned and has no unsent
+   row from another commit. Other rows are inserted unclaimed.
 2. After the COMMIT, ``announce`` appends each message to the lane of its aggregate, and the
-   committing thread returns. After a rollback, ``cancel`` frees the room instead.
+   committing thread returns. After a rollback, ``cancel`` frees the capacity instead.
 3. A worker, ``EagerWorker.run``, takes one lane and sends its messages in order.
 4. The coordinator, ``Coordinator.run``, records the results of all workers together. Without a
    broker, the send has usually marked the rows as sent already, and this step is skipped.
@@ -238,7 +239,7 @@ class EagerOutboxPublisher:
         if self._queue.put(stored, token=token, give_up_at=give_up_at, is_large_commit=is_large):
             self._start_threads()
         else:  # the queue is full or closed
-            self._give_up(stored)
+            self._leave_unqueued(stored)
 
     def wait_until_idle(self, timeout: dt.timedelta) -> bool:
         """Wait until no messages are queued or in flight. Return ``False`` on timeout."""
@@ -328,7 +329,7 @@ class EagerOutboxPublisher:
             handover.record_burst()
             self._leave_to_relay(len(stored))
 
-    def _give_up(self, stored: Sequence[StoredMessage]) -> None:
+    def _leave_unqueued(self, stored: Sequence[StoredMessage]) -> None:
         self._queue.leave_behind(stored)
         owned = [message.claim for message in stored if message.claim is not None]
         if owned:
@@ -406,12 +407,11 @@ class EagerOutboxPublisher:
         self._threads.append(start_thread(name, target))
 
     def _coordinator(self, queue: EagerQueue) -> "Coordinator":
+        single_claims = internals_of(self._limited_store) if may_bypass_claim(self.store) else None
         return Coordinator(
             queue=queue,
             store=self._limited_store,
-            single_claims=internals_of(self._limited_store)
-            if may_bypass_claim(self.store)
-            else None,
+            single_claims=single_claims,
             config=self.config,
             health=self.health,
             metrics=self.metrics,
@@ -587,18 +587,20 @@ class Coordinator:
 
     def _record(self, finished: Sequence[FinishedLane]) -> None:
         """Write the results, and continue each lane or, after a failure, leave it to the relay."""
-        for lane in finished:
-            self._unwritten.add(lane.outcome)
+        for finished_lane in finished:
+            self._unwritten.add(finished_lane.outcome)
         self._finished += finished
         self._resolve_doubts()
         self._unwritten.write(self.store, self.metrics, PublishPath.EAGER)
         recorded, self._finished = self._finished, []
-        untried = sum(len(lane.outcome.untried) for lane in recorded)
+        untried = sum(len(finished_lane.outcome.untried) for finished_lane in recorded)
         if untried:
             self.leave_to_relay(untried)
-        elif any(lane.outcome.failed for lane in recorded):
+        elif any(finished_lane.outcome.failed for finished_lane in recorded):
             self.wake_relay()
-        self._release([stored for lane in recorded for stored in self.queue.advance(lane)])
+        self._release(
+            [stored for finished_lane in recorded for stored in self.queue.advance(finished_lane)]
+        )
 
     def _resolve_doubts(self) -> None:
         """Count the messages that were stored and marked as sent, although their send failed.

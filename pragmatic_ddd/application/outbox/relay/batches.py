@@ -112,7 +112,7 @@ class BatchSteps:
         store: The outbox store.
         strategy: Sends the batches.
         threads: The pool for background work. ``run_once`` and ``end`` stop its threads.
-        heartbeat: Is told of each claim and each batch.
+        heartbeat: Is notified of each claim and each batch.
         metrics: Counts results and errors.
         health: Limits the batch size during and after an outage.
         config: The outbox settings.
@@ -147,9 +147,12 @@ class BatchSteps:
         self._prefetcher = BatchPrefetcher(start=start)
 
     def claim(self) -> ClaimedBatch | None:
-        """Take a prefetched batch or claim one, and start prefetching. ``None`` if nothing is due.
+        """Take a prefetched batch or claim one, and start prefetching.
 
         All earlier results are written before a claim starts, except a fully confirmed batch.
+
+        Returns:
+            ``None`` if nothing is due, or if a broker outage allows no claim.
 
         Raises:
             OutboxStoreError: The database failed; results that could not be written are kept.
@@ -190,7 +193,7 @@ class BatchSteps:
         return summary, unwritten
 
     def record(self, results: BatchResults) -> None:
-        """Write the results of a batch, in the background if all its messages were confirmed.
+        """Write the results of a batch, in the background if ``ResultWriter`` finds that safe.
 
         Raises:
             OutboxStoreError: As for ``claim``.
@@ -438,7 +441,7 @@ class ResultWriter:
             return
         self._finish_before(outcome)
         token = outcome.sent[0].claimed.claim_token
-        task = self._task = Task("outbox-record", lambda: self._write_or_log(outcome))
+        task = self._task = Task("outbox-settle", lambda: self._write_or_log(outcome))
         try:
             has_begun = task.begin(self.start)
         except BaseException:  # Ctrl-C
@@ -506,7 +509,7 @@ class _Prefetch:
 
     def begin(self, claim: ClaimRows) -> bool:
         """Start the claim and return whether a thread was available."""
-        self._task = Task("outbox-prefetch", lambda: self._run(claim))
+        self._task = Task("outbox-claim-ahead", lambda: self._run(claim))
         return self._task.begin(self.start)
 
     def take(self) -> list[ClaimedMessage]:

@@ -50,7 +50,7 @@ class Heartbeat:
         self._round_problem = None if error is None else _failed_with(error)
 
     def claim_succeeded(self) -> None:
-        """Record that the store has answered a search for due rows."""
+        """Record that a query for due rows has succeeded."""
         self._claim_problem = None
         if self._round_problem == "starting":  # the first round may take long
             self._round_problem = None

@@ -159,18 +159,17 @@ class OutboxRelay:
 
         The relay is called single-threaded because only one thread at a time runs rounds, and so
         decides what to claim and when. That is ``outbox-relay``, or the caller of ``run``. The
-        further threads wait, do a part of one step, or replace it for a while:
+        further threads wait, do a part of one step, or replace that thread for a while:
 
-        - ``outbox-prefetch`` (up to two) claims the next batches while this one is sent.
+        - ``outbox-claim-ahead`` (up to two) prefetches the next batches while this one is sent.
         - ``outbox-relay-send-N`` sends other aggregates, if the event manager allows that.
-        - ``outbox-record`` records a fully confirmed batch while the next one is sent.
-        - ``outbox-relay-backup`` runs the rounds while a slow send holds the relay's thread, and
-          ``outbox-backup-send`` sends its batches.
+        - ``outbox-settle`` records a fully confirmed batch while the next one is sent.
+        - ``outbox-relay-stand-in`` is the backup: it runs the rounds while a slow send holds the
+          relay's thread. ``outbox-relay-send``, without a number, sends the backup's batches.
         - ``watchdog-outbox`` detects slow sends and store calls, for the whole process.
         - ``outbox-destination`` checks that the outbox still belongs to this broker and topic.
         - ``outbox-listener`` ends the wait when PostgreSQL notifies it of a commit.
         """
-        steps = self._steps
         progress = self._collaborators.progress
         errors = RelayErrors(poll_interval=self.config.poll_interval, metrics=self.metrics)
         while not self._stopping:
@@ -181,16 +180,15 @@ class OutboxRelay:
                 delay = self._round_without_claim(follows_error=errors.in_a_row > 0)
                 if delay is None:
                     # 1. Claim due rows: unclaimed ones, retries, and those whose owner has crashed.
-                    claim = steps.claim()
-                    if claim is None:
+                    batch = self._steps.claim()
+                    if batch is None:
                         progress.record_drained()
                         summary = _EMPTY_ROUND
                     else:
                         # 2. Send each aggregate's messages in order, up to its first failure.
-                        summary, results = steps.send(claim)
+                        summary, results = self._steps.send(batch)
                         # 3. Record each row as sent, to retry, FAILED or released.
-                        steps.record(results)
-                        del claim  # the payloads must not stay in memory during the wait
+                        self._steps.record(results)
                     # 4. Maintain the table: reschedule blocked rows, purge and measure.
                     self._maintain(summary)
                     delay = self._pace.delay_after(summary)
@@ -204,6 +202,7 @@ class OutboxRelay:
                 progress.suspend()
                 self._heartbeat.round_ended(error)
                 delay = errors.record(error)
+            batch = None  # its payloads must not stay in memory during the wait
             # 5. Wait until a row is due, wake() or the next poll. After a batch, go on at once.
             self._heartbeat.expect_round_in(delay.total_seconds())
             self._sleep(delay, may_be_woken=not errors.in_a_row)

@@ -67,7 +67,7 @@ def send_with_backup(
 
     def start_backup() -> None:
         backup = new_backup()
-        task = Task("outbox-relay-backup", lambda: backup.context.copy().run(backup.run))
+        task = Task("outbox-relay-stand-in", lambda: backup.context.copy().run(backup.run))
         if task.begin(backup.start):
             started.append((backup, task))
 
@@ -318,7 +318,7 @@ class BackupRelay:
             finally:
                 self.wake_up.notify()
 
-        if not Task("outbox-backup-send", work).begin(self.start):
+        if not Task("outbox-relay-send", work).begin(self.start):
             batch.senders.remove(sender)
             if self._has_relay_returned and not self._active():
                 batch.waiting.clear()  # released at the end; the relay's thread can send them

@@ -292,7 +292,7 @@ def test_a_second_ctrl_c_ends_the_backup_without_waiting_for_its_sends(store, ga
         return confirm()
 
     def interrupt_twice(task):
-        if task.name == "outbox-relay-backup" and len(backups) < 2:
+        if task.name == "outbox-relay-stand-in" and len(backups) < 2:
             backups.append(task)
             raise KeyboardInterrupt
         join(task)
@@ -315,7 +315,7 @@ def test_the_relay_sends_the_rest_itself_if_no_extra_thread_can_start(store, gat
         raise RuntimeError("can't start new thread")
 
     def begin_unless_sender(task, start):
-        return begin(task, fail_to_start if task.name == "outbox-backup-send" else start)
+        return begin(task, fail_to_start if task.name == "outbox-relay-send" else start)
 
     monkeypatch.setattr(Task, "begin", begin_unless_sender)
     store.store(messages("a.1", "b.1"))
