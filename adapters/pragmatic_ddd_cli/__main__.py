@@ -2,7 +2,7 @@
 
 import sys
 
-from pragmatic_ddd_cli import main
+from pragmatic_ddd_cli.entry_point import run_script
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(run_script())

@@ -1,5 +1,7 @@
 """The script's entry point, which is installed with or without the ``cli`` extra."""
 
+import gc
+import importlib
 import importlib.util
 import sys
 from collections.abc import Sequence
@@ -13,7 +15,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     Args:
         arguments: The arguments after the program's name. Defaults to those of the process.
     """
-    if missing := [name for name in _REQUIRED if importlib.util.find_spec(name) is None]:
+    if missing := _missing_packages():
         sys.stderr.write(
             f"error: the command line needs {', '.join(missing)}: "
             'in the clone of pragmatic-ddd, run pip install ".[cli]"\n'
@@ -22,3 +24,23 @@ def main(arguments: Sequence[str] | None = None) -> int:
     from pragmatic_ddd_cli.commands import execute
 
     return execute(sys.argv[1:] if arguments is None else arguments)
+
+
+def run_script() -> int:
+    """Run ``main`` in a process that belongs to the command.
+
+    The imported objects live until the exit, so the garbage collector need never scan them. The
+    application is imported later, and its objects are collected as usual.
+    """
+    if gc.isenabled() and not _missing_packages():
+        gc.disable()
+        try:
+            importlib.import_module("pragmatic_ddd_cli.commands")
+            gc.freeze()
+        finally:
+            gc.enable()
+    return main()
+
+
+def _missing_packages() -> list[str]:
+    return [name for name in _REQUIRED if importlib.util.find_spec(name) is None]

@@ -12,11 +12,6 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 
-from rich.console import Console
-from rich.progress import MofNCompleteColumn, Progress
-from rich.table import Column, Table
-from rich.text import Text
-
 from pragmatic_ddd._plain_text import escape_controls
 from pragmatic_ddd.application.logs.log_lines import OneLineFormatter, one_line
 from pragmatic_ddd_app.display import without_passwords
@@ -78,6 +73,10 @@ def print_fields(fields: dict[str, object]) -> None:
 
 def print_table(headers: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
     """Write a table with one line per row. Nothing is wrapped, so that ids can be copied."""
+    from rich.console import Console  # slow to import, and many commands print no table
+    from rich.table import Column, Table
+    from rich.text import Text
+
     table = Table(*(Column(header, no_wrap=True) for header in headers), box=None, pad_edge=False)
     for row in rows:
         table.add_row(*(Text(printable(cell)) for cell in row))
@@ -103,6 +102,9 @@ def confirm(question: str) -> None:
 @contextlib.contextmanager
 def progress_bar(label: str, total: int) -> Iterator[Callable[[int], None]]:
     """Yield a function that advances a bar on standard error, if that is a terminal."""
+    from rich.console import Console
+    from rich.progress import MofNCompleteColumn, Progress
+
     console = Console(stderr=True)
     if not console.is_terminal:
         yield lambda _: None
