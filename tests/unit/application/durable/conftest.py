@@ -3,11 +3,14 @@
 import functools
 import importlib
 import logging
+import pkgutil
+import time
 from concurrent.futures import Future
 from types import SimpleNamespace
 
 import pytest
 
+from pragmatic_ddd.application import durable
 from pragmatic_ddd.application.background import periodic
 from pragmatic_ddd.application.background.polling import PollInterval
 from pragmatic_ddd.application.durable import (
@@ -26,30 +29,14 @@ from tests.unit.application.durable import primitives
 from tests.unit.application.durable.harness import Harness
 from tests.unit.application.durable.simulation import Simulation
 
-_PACKAGE = "pragmatic_ddd.application.durable"
-_MODULES_WITH_A_CLOCK = [
-    importlib.import_module(f"{_PACKAGE}.{name}")
-    for name in (
-        "batch_limit",
-        "buffer",
-        "call_clock",
-        "calls",
-        "completions",
-        "handler_caller",
-        "health",
-        "isolation",
-        "late_calls",
-        "leases",
-        "logged_tracebacks",
-        "loop_watch",
-        "monitor",
-        "processing",
-        "scheduler",
-        "shutdown",
-        "supervision",
-        "throttle",
-    )
+_PACKAGE = durable.__name__
+_MODULES_THAT_TAKE_A_CLOCK = ("handler_outages", "rate_limiter")
+_MODULES = [
+    importlib.import_module(f"{_PACKAGE}.{module.name}")
+    for module in pkgutil.iter_modules(durable.__path__)
+    if module.name not in _MODULES_THAT_TAKE_A_CLOCK
 ]
+_MODULES_WITH_A_CLOCK = [module for module in _MODULES if getattr(module, "time", None) is time]
 
 
 @pytest.fixture

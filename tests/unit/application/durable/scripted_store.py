@@ -14,7 +14,15 @@ LEASE_SECONDS = 30
 
 
 class ScriptedStore:
-    """Implements what the package uses of ``IDeliveryStore``. It never retries a failed delivery.
+    """Implements what the package uses of ``IDeliveryStore``, with these differences:
+
+    - It never retries a failed delivery.
+    - ``has_work`` ignores claimed queues and pauses.
+    - ``store_and_claim`` also claims for a paused subscriber, and behind a waiting or claimed queue
+      of the same aggregate. It stores only for the subscriber ``ship``.
+    - ``set_probe`` does not pause, and ``release`` counts no takeover for an interrupted call.
+    - A takeover counts no crash, and the previous owner can still mark its deliveries.
+    - Of a request, it reads only ``subscriber``, ``limit`` and ``held``.
 
     Attributes:
         waiting: The queues that can be claimed.
@@ -22,6 +30,7 @@ class ScriptedStore:
         commits: The same labels, joined for each commit.
         started: The labels whose start is recorded.
         released: The queues whose claims have ended.
+        taken_over: The keys of the queues whose expired claims a later claim has recovered.
         shut_down: The keys of the queues for which a shutdown is recorded.
         probes: The next probe of each subscriber that an error has paused.
         paused: The subscribers that an operator has paused.
@@ -38,6 +47,7 @@ class ScriptedStore:
         self.commits = []
         self.started = set()
         self.released = []
+        self.taken_over = []
         self.shut_down = []
         self.probes = {}
         self.paused = set()
@@ -48,6 +58,9 @@ class ScriptedStore:
         self.times = collections.defaultdict(list)
         self._simulation = simulation
         self._gates = {}
+        self._lease_ends = {}
+        self._beyond_limit = {}  # the deliveries of each claimed queue that its claim has left out
+        self._recovered = set()
 
     def hold(self, method):
         """Make the next call of a method wait until the returned event is set."""
@@ -63,13 +76,19 @@ class ScriptedStore:
         new = queues(" ".join(event.message.message_id for event in events))
         claimed = [queue for request in requests for queue in self._take(new, request)]
         self.waiting += new
-        supplied = () if new else ["ship"]
+        is_supplied = not new and not any(self._beyond_limit[queue] for queue in claimed)
+        supplied = ["ship"] if is_supplied else ()
         return Stored(subscribers={Step.event_type: ["ship"]}, queues=claimed, supplied=supplied)
 
     def renew(self, claimed):
         self._enter("renew")
         for queue in claimed:
-            queue.deadline = self._simulation.now + LEASE_SECONDS
+            if queue.key in self.locked:
+                continue
+            if self._is_lost(queue):
+                queue.deadline = 0
+            else:
+                queue.deadline = self._extend_lease(queue)
             queue.is_revoked = self._has_skipped(queue.deliveries)
 
     def release(self, claimed):
@@ -134,19 +153,58 @@ class ScriptedStore:
     def _claim(self, request):
         if request.subscriber in self.paused:
             return Claim(is_paused=True)
+        self._recover_expired(request)
         claimed = self._take(self.waiting, request)
         return Claim(queues=claimed, next_in=dt.timedelta() if self.has_work([request]) else None)
 
+    def _recover_expired(self, request):
+        for queue, lease_end in list(self._lease_ends.items()):
+            is_expired = queue.subscriber == request.subscriber and lease_end < self._simulation.now
+            if not is_expired or queue.key in self.locked or self._is_lost(queue):
+                continue
+            if queue in request.held:
+                self._extend_lease(queue)
+            else:
+                self._take_over(queue)
+
+    def _take_over(self, queue):
+        self.taken_over.append(queue.key)
+        self._recovered.add(queue)
+        unfinished = _without(self.done, queue.deliveries)
+        rest = [attrs.evolve(delivery, takeovers=delivery.takeovers + 1) for delivery in unfinished]
+        rest += self._beyond_limit.pop(queue, ())
+        if rest:
+            self.waiting.append(queue_of(*rest, subscriber=queue.subscriber))
+
     def _take(self, available, request):
+        """Claim one delivery of each queue in turn, up to the limit."""
         own = [queue for queue in available if queue.subscriber == request.subscriber]
-        for queue in own[: request.limit]:
+        turns = [(index, queue) for queue in own for index in range(len(queue.deliveries))]
+        turns.sort(key=lambda turn: turn[0])
+        shares = collections.Counter(queue for _, queue in turns[: request.limit])
+        for queue, share in shares.items():
             available.remove(queue)
-            queue.deadline = self._simulation.now + LEASE_SECONDS
-        return own[: request.limit]
+            self._beyond_limit[queue] = queue.deliveries[share:]
+            queue.deliveries = queue.deliveries[:share]
+            queue.deadline = self._extend_lease(queue)
+        return list(shares)
+
+    def _extend_lease(self, queue):
+        self._lease_ends[queue] = self._simulation.now + LEASE_SECONDS
+        return self._lease_ends[queue]
+
+    def _is_lost(self, queue):
+        return queue in self._recovered or not self.lost.isdisjoint(labels_of(queue.deliveries))
 
     def _release(self, queue):
         self.released.append(attrs.evolve(queue))
-        rest = queue.deliveries[queue.finished + queue.unmarked :]
+        self._lease_ends.pop(queue, None)
+        if self._is_lost(queue):
+            return
+        rest = [
+            *queue.deliveries[queue.finished + queue.unmarked :],
+            *self._beyond_limit.pop(queue, ()),
+        ]
         queue.is_drained = not rest
         if rest and queue.result is None and not queue.is_revoked:
             self.waiting.append(queue_of(*rest, subscriber=queue.subscriber))

@@ -193,6 +193,7 @@ def test_it_first_claims_a_batch_for_each_idle_worker(
         (1 / 32, {"batch_size": 5}, 20, 6),
         (1 / 32, {"limiter": ScriptedLimiter()}, 13, 0),
         (1 / 32, {"fair_by": "tenant"}, 1, 0),
+        (1 / 32, {"latest_only": True}, 1, 0),
         (1 / 32, {"cron_ticks": frozenset({("sweep", "nightly")})}, 1, 0),
         (1 / 8192, {}, 1000, 500),
     ],
@@ -205,15 +206,8 @@ def test_a_fast_subscriber_claims_what_it_can_start_within_400_ms(
     assert (buffer.demand(), buffer.prefetch_capacity()) == (demand, on_insert)
 
 
-@pytest.mark.parametrize("latest_only", [False, True])
-def test_only_a_latest_only_subscriber_claims_nothing_ahead(simulation, latest_only):
-    buffer = after_one_call(simulation, 0.001, latest_only=latest_only)
-
-    assert (buffer.demand() == 1) == latest_only
-
-
 @pytest.mark.parametrize(("waiting", "running_for", "demand"), [(6, 0, 0), (5, 0, 12), (5, 1, 0)])
-def test_a_busy_subscriber_claims_again_below_half_of_its_stock_unless_it_is_stalled(
+def test_a_busy_subscriber_claims_again_below_half_of_its_prefetch_unless_it_is_stalled(
     simulation, waiting, running_for, demand
 ):
     buffer = after_one_call(simulation, 1 / 32)

@@ -38,7 +38,7 @@ def records(harness, caplog):
     ],
     ids=repr,
 )
-def test_only_a_first_failure_and_a_dead_letter_have_a_traceback(
+def test_the_error_and_the_earlier_failures_decide_the_level_and_the_traceback(
     harness, records, *, error, history, level, has_traceback
 ):
     harness.actions["a1"] = error

@@ -74,6 +74,7 @@ def test_a_postponement_into_the_past_has_no_delay():
     [
         (5, False, TypeError, "after"),
         (seconds(5), "yes", TypeError, "counted"),
+        (seconds(5), 3, TypeError, "counted"),
         (dt.timedelta(days=3651), False, ValueError, "at most 3650 days"),
     ],
 )

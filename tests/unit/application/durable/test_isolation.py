@@ -73,7 +73,7 @@ def test_a_start_without_a_call_is_not_left_to_look_like_a_crash(harness):
     assert progress(claimed) == [(0, None)]
 
 
-def test_a_start_that_cannot_be_undone_gets_a_result_instead(harness):
+def test_a_start_that_cannot_be_unmarked_gets_a_result_instead(harness):
     claimed = queues("a1", takeovers=1)
     harness.store.errors["unmark_started"] = OutboxStoreError("down")
 

@@ -142,7 +142,7 @@ def test_a_slow_handler_is_logged_once_and_counted_while_it_runs(harness, store,
     assert harness.metrics.count("consumer_stalled", reason=StallReason.DATABASE) == 0
 
 
-def test_a_handler_that_waits_for_a_blocked_loop_is_not_logged_as_slow(harness, store, caplog):
+def test_a_handler_that_blocks_the_loop_is_not_logged_as_slow(harness, store, caplog):
     harness.block_loop("a1")
     harness.store.waiting += queues("a1")
     start(harness, store, uses_loop=True)

@@ -15,7 +15,7 @@ DAY = 86_400
 
 
 @attrs.define
-class Simulation:
+class SimulatedWorker:
     """One worker and its database. Each delay varies between one and two times its value."""
 
     lock_wait: float = 0.0
@@ -88,47 +88,47 @@ def shortest_span(starts, calls):
     ],
 )
 def test_a_backlog_runs_near_the_limit_and_never_above_it(calls, delays, share):
-    simulation = Simulation(**delays)
-    starts = simulation.run(simulation.limiter(calls))
+    worker = SimulatedWorker(**delays)
+    starts = worker.run(worker.limiter(calls))
     assert len(starts) >= share * calls * SECONDS
     assert shortest_span(starts, calls) >= 1
 
 
 def test_a_slow_handler_leaves_the_other_turns_to_the_group():
-    simulation = Simulation(commit=0.01, handler=0.2)
-    assert len(simulation.run(simulation.limiter(100))) == simulation.booked
+    worker = SimulatedWorker(commit=0.01, handler=0.2)
+    assert len(worker.run(worker.limiter(100))) == worker.booked
 
 
 @pytest.mark.parametrize("jump", [-2, 3600])
 def test_it_follows_a_jump_of_the_database_clock(jump):
-    simulation = Simulation()
-    limiter = simulation.limiter(10)
-    simulation.run(limiter)
-    simulation.clock_offset += jump
-    assert 9 * SECONDS <= len(simulation.run(limiter)) <= 10 * SECONDS
+    worker = SimulatedWorker()
+    limiter = worker.limiter(10)
+    worker.run(limiter)
+    worker.clock_offset += jump
+    assert 9 * SECONDS <= len(worker.run(limiter)) <= 10 * SECONDS
 
 
 def test_an_idle_subscriber_starts_a_burst_and_then_keeps_a_lower_steady_rate():
-    simulation = Simulation(clock_offset=10 * DAY)
-    limiter = simulation.limiter(1000, DAY, burst=50)
+    worker = SimulatedWorker(clock_offset=10 * DAY)
+    limiter = worker.limiter(1000, DAY, burst=50)
     for _ in range(2):
-        began_at = simulation.now
-        starts = simulation.run(limiter, 2 * DAY)
+        began_at = worker.now
+        starts = worker.run(limiter, 2 * DAY)
 
         assert starts[49] - began_at < 1
         assert starts[50] - began_at == pytest.approx(95.4, abs=0.1)
         assert starts[-1] - starts[-2] == pytest.approx(95.4, abs=0.1)
         assert shortest_span(starts, 1000) >= DAY
-        simulation.now += DAY
+        worker.now += DAY
 
 
 def test_a_short_pause_earns_a_part_of_the_burst():
-    simulation = Simulation(clock_offset=10 * DAY)
-    limiter = simulation.limiter(1000, DAY, burst=50)
-    last_start = simulation.run(limiter, 1000)[-1]
-    simulation.now = last_start + 10.5 * 95.4
+    worker = SimulatedWorker(clock_offset=10 * DAY)
+    limiter = worker.limiter(1000, DAY, burst=50)
+    last_start = worker.run(limiter, 1000)[-1]
+    worker.now = last_start + 10.5 * 95.4
 
-    assert len(simulation.run(limiter, 5)) == 10
+    assert len(worker.run(limiter, 5)) == 10
 
 
 @pytest.mark.parametrize(
@@ -136,13 +136,13 @@ def test_a_short_pause_earns_a_part_of_the_burst():
     [(10, 9, {}), (20, 10, {}), (100, 30, {"lock_wait": 0.02}), (500, 200, {"commit": 0.01})],
 )
 def test_processes_with_and_without_a_burst_stay_within_the_limit_together(calls, burst, delays):
-    simulation = Simulation(**delays)
+    worker = SimulatedWorker(**delays)
     generator = random.Random(2)
     starts = []
     for _ in range(200):
-        new_process = simulation.limiter(calls, burst=generator.choice([None, burst]))
-        starts += simulation.run(new_process, generator.uniform(0, 1.5))
-        simulation.now += generator.choice([0, 0, generator.uniform(0, 2)])
+        new_process = worker.limiter(calls, burst=generator.choice([None, burst]))
+        starts += worker.run(new_process, generator.uniform(0, 1.5))
+        worker.now += generator.choice([0, 0, generator.uniform(0, 2)])
 
     assert shortest_span(starts, calls) >= 1
 
@@ -151,15 +151,15 @@ def test_processes_with_and_without_a_burst_stay_within_the_limit_together(calls
 def test_no_period_exceeds_a_limit_that_is_raised_again_and_again(period):
     generator = random.Random(3)
     for _ in range(100):
-        simulation = Simulation()
+        worker = SimulatedWorker()
         starts = []
         calls = 5
         for _ in range(5):
             calls += generator.choice([0, 1, calls])
             burst = generator.choice([None, 4, generator.randrange(1, calls)])
-            limiter = simulation.limiter(calls, period, burst)
-            starts += simulation.run(limiter, period * generator.choice([0.01, 0.3, 1.2]))
-            simulation.now += period * generator.choice([0, 0, 0.2])
+            limiter = worker.limiter(calls, period, burst)
+            starts += worker.run(limiter, period * generator.choice([0.01, 0.3, 1.2]))
+            worker.now += period * generator.choice([0, 0, 0.2])
 
             assert len(starts) <= calls or shortest_span(starts, calls) >= period
 
@@ -167,25 +167,25 @@ def test_no_period_exceeds_a_limit_that_is_raised_again_and_again(period):
 def test_no_period_exceeds_the_highest_of_several_limits_that_alternate():
     generator = random.Random(4)
     for _ in range(300):
-        simulation = Simulation()
+        worker = SimulatedWorker()
         starts = []
         for _ in range(12):
             calls = generator.choice([20, 20, generator.randint(3, 20)])
             burst = generator.choice([None, 2, generator.randrange(1, calls)])
-            limiter = simulation.limiter(calls, 600, burst)
-            starts += simulation.run(limiter, generator.choice([1, 30, 300]))
-            simulation.now += generator.choice([0, 0, generator.uniform(0, 600)])
+            limiter = worker.limiter(calls, 600, burst)
+            starts += worker.run(limiter, generator.choice([1, 30, 300]))
+            worker.now += generator.choice([0, 0, generator.uniform(0, 600)])
 
         assert len(starts) <= 20 or shortest_span(starts, 20) >= 600
 
 
 def test_a_wait_for_the_burst_of_an_earlier_limit_is_logged_once(caplog):
-    simulation = Simulation(clock_offset=10 * DAY)
-    earlier = simulation.limiter(20, DAY, burst=5)
+    worker = SimulatedWorker(clock_offset=10 * DAY)
+    earlier = worker.limiter(20, DAY, burst=5)
     assert sum(earlier.reserve().is_granted for _ in range(7)) == 5
     assert not caplog.messages
 
-    limiter = simulation.limiter(20, DAY)
+    limiter = worker.limiter(20, DAY)
     assert not any(limiter.reserve().is_granted for _ in range(3))
 
     (message,) = caplog.messages

@@ -5,17 +5,18 @@ import logging
 import pytest
 
 from pragmatic_ddd.errors import OutboxSchemaError, OutboxStoreError
-from tests.unit.application.durable.builders import progress, queues, seconds
+from tests.unit.application.durable.builders import progress, queues, received, seconds
 from tests.unit.application.durable.harness import POLL_SECONDS, ScriptedLimiter
+from tests.unit.application.durable.scripted_store import LEASE_SECONDS
 
 
-def test_stored_events_are_handled_in_order_and_their_queues_are_released(harness):
+def test_the_events_of_an_aggregate_are_handled_in_order_and_each_claim_is_released(harness):
     harness.store.waiting += queues("a1 a2 b1")
 
     scheduler = harness.start()
 
-    assert harness.store.done == ["a1", "a2", "b1"]
-    assert progress(harness.store.released) == [(2, None), (1, None)]
+    assert harness.store.done == ["a1", "b1", "a2"]
+    assert progress(harness.store.released) == [(1, None)] * 3
     assert scheduler.is_idle()
 
 
@@ -83,7 +84,51 @@ def test_a_stall_beyond_the_lease_is_reported(harness, simulation, caplog):
     simulation.now += 40
     simulation.run(1)
 
-    assert [record.name.rpartition(".")[2] for record in caplog.records] == ["leases"]
+    (message,) = caplog.messages
+    assert "a1 of subscriber 'ship'" in message
+    assert "durable.lease from 30 s" in message
+
+
+@pytest.mark.parametrize("state", ["running", "waiting for its release"])
+def test_its_own_expired_claim_is_not_taken_over(harness, simulation, state):
+    if state == "running":
+        harness.hang("a1")
+    harness.store.locked.add("a")
+    harness.store.waiting += queues("a1")
+    scheduler = harness.start(harness.subscriber(concurrency=2))
+    slow_claim = harness.store.hold("claim")
+    scheduler.wake(["ship"])
+    simulation.run(LEASE_SECONDS + 1)
+
+    harness.store.locked.clear()
+    slow_claim.set()
+    simulation.run(1)
+
+    assert harness.store.taken_over == []
+    assert harness.calls == ["a1"]
+
+
+@pytest.mark.parametrize(
+    ("lost", "last_call"), [(set(), "d1"), ({"d1"}, "c1")], ids=["kept", "lost"]
+)
+def test_a_lease_that_is_lost_at_a_renewal_starts_no_further_call(
+    harness, simulation, lost, last_call
+):
+    harness.hang("a1")  # its lease makes a renewal due after 10 s
+    harness.store.waiting += queues("a1")
+    scheduler = harness.start(harness.subscriber(concurrency=2))
+    simulation.run(9.5)
+    harness.take("b1", 0.1)  # fast, so d1 is claimed ahead
+    harness.take("c1", 0.75)  # d1 waits for this worker until after the renewal
+    harness.store.waiting += queues("b1 c1 d1")
+    scheduler.wake(["ship"])
+    simulation.run(0.25)
+    assert harness.store.waiting == []
+
+    harness.store.lost |= lost
+    simulation.run(2)
+
+    assert harness.calls[-1] == last_call
 
 
 def test_a_locked_queue_is_released_later_and_keeps_the_scheduler_busy(harness, simulation):
@@ -109,6 +154,18 @@ def test_it_is_not_idle_while_an_event_is_due_and_claims_that_at_once(harness, s
     simulation.run()
 
     assert harness.calls == ["a1"]
+
+
+def test_it_is_not_idle_if_an_event_is_claimed_right_after_the_store_has_found_no_work(harness):
+    scheduler = harness.start()
+
+    def has_work(_requests):
+        scheduler.submit(received("a1"))
+        return False
+
+    harness.store.has_work = has_work
+
+    assert not scheduler.is_idle()
 
 
 def test_an_operators_pause_stops_the_events_that_are_already_claimed(harness, simulation):
@@ -162,6 +219,26 @@ def test_it_waits_for_an_outage_and_then_resumes(harness, simulation):
 
     assert scheduler.failing_since is None
     assert harness.store.done == ["a1"]
+
+
+def test_a_failed_claim_is_repeated_at_half_the_size(harness, simulation):
+    sizes = []
+    claim = harness.store.claim
+
+    def claim_at_most_two(requests):
+        (request,) = requests
+        sizes.append(request.limit)
+        if request.limit > 2:
+            raise OutboxStoreError("the statement has timed out")
+        return claim(requests)
+
+    harness.store.claim = claim_at_most_two
+    harness.store.waiting += queues("a1 b1")
+    harness.start(harness.subscriber(concurrency=8))
+
+    simulation.wait(lambda: harness.store.done)
+
+    assert sizes == [8, 4, 2]
 
 
 def test_wake_ups_do_not_turn_an_outage_into_a_busy_loop(harness, simulation):

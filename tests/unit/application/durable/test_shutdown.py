@@ -3,7 +3,7 @@
 import pytest
 
 from pragmatic_ddd.application.durable.shutdown import Shutdown, State
-from tests.unit.application.durable.builders import progress, queues, received, seconds
+from tests.unit.application.durable.builders import labels_of, progress, queues, received, seconds
 from tests.unit.application.durable.harness import POLL_SECONDS, SHUTDOWN_SECONDS
 
 
@@ -15,7 +15,7 @@ def end_main_thread(harness):
 def test_it_waits_for_the_running_call_and_releases_the_other_events(harness, simulation):
     harness.take("a1", 0.5)
     harness.store.waiting += queues("a1 a2")
-    subscriber = harness.subscriber()
+    subscriber = harness.subscriber(concurrency=2)
     scheduler = harness.start(subscriber)
 
     scheduler.shutdown()
@@ -23,6 +23,7 @@ def test_it_waits_for_the_running_call_and_releases_the_other_events(harness, si
     assert simulation.elapsed == 0.5
     assert harness.calls == ["a1"]
     assert progress(harness.store.released) == [(1, None)]
+    assert labels_of(harness.store.released[0].deliveries) == ["a1", "a2"]
     assert not scheduler.is_alive
     assert subscriber.workers.is_closed
 
@@ -46,6 +47,19 @@ def test_it_waits_no_longer_than_its_timeout(harness, simulation):
 
     assert simulation.elapsed == SHUTDOWN_SECONDS
     assert not scheduler.is_alive
+
+
+def test_calls_that_outlast_it_share_no_commit_because_that_needs_a_thread(harness, simulation):
+    gates = [harness.hang(label) for label in ("a1", "b1", "c1")]
+    harness.store.waiting += queues("a1 b1 c1")
+    harness.start(harness.subscriber(concurrency=3)).shutdown()
+    harness.store.hold("complete")  # that of a1
+
+    for gate in gates:
+        gate.set()
+    simulation.run()
+
+    assert harness.store.commits == ["b1", "c1"]
 
 
 def test_it_is_recorded_at_once_so_that_a_kill_is_not_a_crash(harness, simulation):
@@ -129,7 +143,7 @@ def test_it_retries_the_release_of_a_locked_queue_for_three_seconds(
 def test_the_end_of_the_main_thread_waits_for_the_running_call(harness, simulation):
     harness.take("a1", 0.5)
     harness.store.waiting += queues("a1 a2")
-    harness.start()
+    harness.start(harness.subscriber(concurrency=2))
 
     end_main_thread(harness)
 
@@ -137,7 +151,7 @@ def test_the_end_of_the_main_thread_waits_for_the_running_call(harness, simulati
     assert harness.calls == harness.store.done == ["a1"]
 
 
-def test_a_call_that_fails_after_that_wait_uses_no_attempt(harness, simulation):
+def test_a_call_that_fails_after_the_wait_at_the_exit_uses_no_attempt(harness, simulation):
     gate = harness.hang("a1", then=RuntimeError("cannot schedule new futures after shutdown"))
     harness.store.waiting += queues("a1")
     harness.start()

@@ -72,7 +72,7 @@ def test_an_event_without_an_order_or_a_key_is_independent(is_ordered, key, is_i
         ("job", "nightly", False),
     ],
 )
-def test_an_enqueued_job_with_the_key_of_a_schedule_is_not_a_tick(aggregate_type, key, is_tick):
+def test_a_tick_has_both_the_ticks_aggregate_type_and_a_schedules_key(aggregate_type, key, is_tick):
     message = a_message("a1", event_type="sweep", aggregate_type=aggregate_type, aggregate_id=key)
 
     assert a_handler(cron_ticks=NIGHTLY_SWEEP).is_cron_tick(message) is is_tick
