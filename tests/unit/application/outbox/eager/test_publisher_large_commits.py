@@ -9,25 +9,15 @@ from pragmatic_ddd.application.outbox import (
     OutboxRelayConfig,
 )
 from pragmatic_ddd.application.outbox.eager.publisher import EagerCollaborators
-from pragmatic_ddd.ports import OutboxMessage
 from pragmatic_ddd.testing.faults import ScriptedPublisher, waits_for
 from pragmatic_ddd_local import InMemoryOutboxStore
+from tests.support.outbox_builders import a_message
 
 HOUR = dt.timedelta(hours=1)
 
 
 def commit(eager, *order_ids):
-    messages = [
-        OutboxMessage(
-            message_id=order_id,
-            aggregate_type="shop.order",
-            aggregate_id=order_id,
-            aggregate_version=1,
-            event_type="shop.order.paid",
-            payload=b"{}",
-        )
-        for order_id in order_ids
-    ]
+    messages = [a_message(order_id, of=order_id) for order_id in order_ids]
     reservation = eager.reserve(len(messages))
     eager.announce(eager.store.store(messages, reservation=reservation), reservation)
 

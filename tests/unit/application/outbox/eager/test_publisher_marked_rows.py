@@ -6,19 +6,13 @@ import pytest
 
 from pragmatic_ddd.application.outbox import EagerOutboxPublisher, OutboxRelayConfig
 from pragmatic_ddd.errors import BrokerUnavailableError
-from pragmatic_ddd.ports import Delivered, OutboxMessage, OutboxStatus
+from pragmatic_ddd.ports import Delivered, OutboxStatus
 from pragmatic_ddd.ports.outbox_claim import STORED_RECEIPT, current_claims
 from pragmatic_ddd.testing.faults import ScriptedPublisher
 from pragmatic_ddd_local import CountingMetrics, InMemoryOutboxStore
+from tests.support.outbox_builders import a_message
 
-PAID = OutboxMessage(
-    message_id="paid",
-    aggregate_type="shop.order",
-    aggregate_id="o1",
-    aggregate_version=1,
-    event_type="shop.order.paid",
-    payload=b"{}",
-)
+PAID = a_message("paid")
 
 
 @pytest.mark.parametrize("is_committed", [True, False])

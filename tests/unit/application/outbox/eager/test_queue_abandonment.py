@@ -2,17 +2,12 @@
 
 from pragmatic_ddd.application.outbox.eager.queue import EagerQueue
 from pragmatic_ddd.application.outbox.sending.results import BatchResults
-from pragmatic_ddd.ports import ClaimedMessage, OutboxMessage, StoredMessage
+from pragmatic_ddd.ports import ClaimedMessage, StoredMessage
+from tests.support.outbox_builders import a_message
 
 
 def claimed_row(row):
-    message = OutboxMessage(
-        message_id=f"m{row}",
-        aggregate_type="shop.order",
-        aggregate_id="o1",
-        event_type="shop.order.paid",
-        payload=b"{}",
-    )
+    message = a_message(f"m{row}")
     claim = ClaimedMessage(id=row, message=message, claim_token="token", deadline=30)
     return StoredMessage(id=row, message=message, claim=claim)
 

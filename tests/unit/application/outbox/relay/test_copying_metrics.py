@@ -4,17 +4,12 @@ import datetime as dt
 
 from pragmatic_ddd.application.outbox import OutboxRelayConfig
 from pragmatic_ddd.application.outbox.relay.copying import CopyRounds
-from pragmatic_ddd.ports import ClaimedMessage, Delivered, OutboxMessage, PublishPath
+from pragmatic_ddd.ports import ClaimedMessage, Delivered, PublishPath
 from pragmatic_ddd.ports.outbox_copy import Copied
 from pragmatic_ddd_local import CountingMetrics
+from tests.support.outbox_builders import a_message
 
-PAID = OutboxMessage(
-    message_id="paid",
-    aggregate_type="shop.order",
-    aggregate_id="o1",
-    event_type="shop.order.paid",
-    payload=b"{}",
-)
+PAID = a_message("paid")
 COPIED_ROW = Delivered(
     claimed=ClaimedMessage(id=1, message=PAID, claim_token="token", deadline=0), receipt="stored"
 )

@@ -1,20 +1,14 @@
-"""``RelayService.run_once`` in this process. ``conftest.py`` restores the signal handlers."""
+"""``RelayService.run_once`` in this process. ``tests/conftest.py`` restores the signal handlers."""
 
 import threading
 
 from pragmatic_ddd.application.outbox import OutboxRelay
 from pragmatic_ddd.application.outbox.relay.service import RelayApplication, RelayService
-from pragmatic_ddd.ports import OutboxMessage
 from pragmatic_ddd.testing.faults import ScriptedPublisher
 from pragmatic_ddd_local import InMemoryOutboxStore
+from tests.support.outbox_builders import a_message
 
-PAID = OutboxMessage(
-    message_id="paid",
-    aggregate_type="shop.order",
-    aggregate_id="o1",
-    event_type="shop.order.paid",
-    payload=b"{}",
-)
+PAID = a_message("paid")
 
 
 def run_once_with(publisher):

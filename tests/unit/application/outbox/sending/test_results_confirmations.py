@@ -1,9 +1,10 @@
 """Metrics that define ``sends_confirmed`` receive the confirmed messages."""
 
 from pragmatic_ddd.application.outbox import OutboxRelay
-from pragmatic_ddd.ports import OutboxMessage, PublishPath
+from pragmatic_ddd.ports import PublishPath
 from pragmatic_ddd.testing.faults import ScriptedPublisher, fails
 from pragmatic_ddd_local import CountingMetrics, InMemoryOutboxStore
+from tests.support.outbox_builders import a_message
 
 
 def test_only_the_messages_that_were_marked_as_sent_are_reported():
@@ -15,14 +16,7 @@ def test_only_the_messages_that_were_marked_as_sent_are_reported():
 
     store = InMemoryOutboxStore()
     for name in ("confirmed", "failed"):
-        message = OutboxMessage(
-            message_id=name,
-            aggregate_type="shop.order",
-            aggregate_id=name,
-            event_type="shop.order.paid",
-            payload=b"{}",
-        )
-        store.store([message])
+        store.store([a_message(name, of=name)])
     publisher = ScriptedPublisher()
     publisher.on("failed", fails())
 

@@ -7,20 +7,14 @@ import pytest
 from pragmatic_ddd.application.message_context import current_attempt
 from pragmatic_ddd.application.outbox import EagerOutboxPublisher, OutboxRelay, OutboxRelayConfig
 from pragmatic_ddd.application.outbox.sending.send_context import SendContext, current_send
-from pragmatic_ddd.ports import ClaimedMessage, OutboxMessage
+from pragmatic_ddd.ports import ClaimedMessage
 from pragmatic_ddd.testing.clock import SettableClock
 from pragmatic_ddd.testing.faults import ScriptedPublisher, fails
 from pragmatic_ddd_local import InMemoryOutboxStore
+from tests.support.outbox_builders import a_message
 
 CONFIG = OutboxRelayConfig(lease=dt.timedelta(seconds=90), grace=dt.timedelta(seconds=40))
-PAID = OutboxMessage(
-    message_id="paid",
-    aggregate_type="shop.order",
-    aggregate_id="o1",
-    aggregate_version=1,
-    event_type="shop.order.paid",
-    payload=b"{}",
-)
+PAID = a_message("paid", of="o1")
 
 
 class Internals:
