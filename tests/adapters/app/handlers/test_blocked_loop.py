@@ -82,7 +82,7 @@ def test_the_clock_of_a_neighbour_stops(app, database, wake):
     assert call.clock.remaining_seconds() < readings.pop()
 
 
-@pytest.mark.parametrize("is_in_child_task", [False, True])
+@pytest.mark.parametrize("is_in_child_task", [pytest.param(False, marks=pytest.mark.slow), True])
 def test_liveness_fails_beyond_the_timeout(app, wake, is_in_child_task):
     async def block():
         wake.wait(30)

@@ -30,7 +30,14 @@ def store_backlog(app, database, labels):
     app.subscribers.named("mail").resume()
 
 
-@pytest.mark.parametrize(("capacity", "too_large"), [(4, [8]), (2, [8, 4]), (1, [8, 4, 2])])
+@pytest.mark.parametrize(
+    ("capacity", "too_large"),
+    [
+        pytest.param(4, [8], marks=pytest.mark.slow),
+        (2, [8, 4]),
+        pytest.param(1, [8, 4, 2], marks=pytest.mark.slow),
+    ],
+)
 def test_a_size_that_has_timed_out_is_not_tried_again(
     capacity, too_large, *, app, database, time_out, wake
 ):
@@ -55,6 +62,7 @@ def test_a_size_that_has_timed_out_is_not_tried_again(
     assert sent == labels
 
 
+@pytest.mark.slow
 def test_batches_return_to_their_size_once_the_handler_is_fast(
     app, database, time_out, wake, monkeypatch
 ):

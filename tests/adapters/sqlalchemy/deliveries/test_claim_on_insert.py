@@ -186,6 +186,7 @@ def scheduler(warm_store, monkeypatch):
     return scheduler
 
 
+@pytest.mark.slow
 def test_a_new_event_does_not_overtake_a_known_backlog(scheduler, warm_store, claimed_on_insert):
     warm_store.store(events("a1"))
     scheduler.wake(["ship"])

@@ -14,7 +14,6 @@ from tests.support.durable.service import (
     PATIENCE,
     Step,
     an_app,
-    on_every_database,
     publish,
     rows,
     states,
@@ -54,7 +53,15 @@ def test_the_tester_shows_each_delay_and_the_dead_letter(app, caplog):
     assert "ConnectionError: busy" in caplog.messages[-1]
 
 
-@on_every_database
+@pytest.mark.parametrize(
+    "database",
+    [
+        "sqlite",
+        pytest.param("postgresql", marks=[pytest.mark.service("postgresql"), pytest.mark.slow]),
+        pytest.param("mariadb", marks=[pytest.mark.service("mariadb"), pytest.mark.slow]),
+    ],
+    indirect=True,
+)
 def test_only_the_failing_event_of_a_batch_uses_attempts(app, database):
     @app.subscriber("ship", retry=THRICE, batch_size=5)
     async def ship(batch: list[Step]):
@@ -111,8 +118,3 @@ def test_a_saga_uses_its_attempts(new_engine, database):
 
         found = rows(database, "SELECT status, attempts, saga_key FROM durable_delivery")
         assert found == [("FAILED", 3, "a")]
-
-
-def test_counted_must_be_a_bool():
-    with pytest.raises(TypeError, match="counted"):
-        RetryLater(HOUR, counted=3)

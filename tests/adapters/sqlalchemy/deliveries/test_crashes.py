@@ -83,6 +83,7 @@ def test_the_last_call_of_a_suspect_has_the_process_to_itself(app, database):
     assert not has_run_beside
 
 
+@pytest.mark.slow
 def test_a_suspect_that_hangs_does_not_keep_the_process(app, database, wake, monkeypatch):
     monkeypatch.setattr("pragmatic_ddd.application.durable.isolation._EXCLUSIVE_SECONDS", 0.2)
     echoes = []

@@ -176,6 +176,7 @@ def test_retry_later_in_a_batch_delays_only_its_aggregate(app, database):
     assert states(database) == [("RETRYING", 0), ("DONE", 0), ("DONE", 0)]
 
 
+@pytest.mark.slow
 def test_a_probe_whose_condition_is_false_does_not_end_the_pause(app, caplog):
     caplog.set_level("INFO")
     calls, retry = [], Retry(first_delay=10 * MILLISECOND, pause_on=[ConnectionError])
@@ -283,6 +284,7 @@ def test_a_batch_is_not_repeated_if_marking_it_as_done_fails(app, database, monk
     assert states(database) == [("DONE", 0)] * 3
 
 
+@pytest.mark.slow
 def test_a_probe_is_due_within_a_minute_even_if_the_retry_delay_is_longer(app, database):
     @app.subscriber("ship", retry=Retry(first_delay=HOUR, pause_on=[ConnectionError]))
     def ship(event: Step):

@@ -42,9 +42,11 @@ def invalid_because_of(cause):
     ("error", "state"),
     [
         (ConnectionError(), ("RETRYING", 0)),
-        (invalid_because_of(ConnectionError()), ("RETRYING", 0)),
-        (RuntimeError(), ("RETRYING", 1)),
-        (invalid_because_of(ValueError()), ("FAILED", 1)),
+        pytest.param(
+            invalid_because_of(ConnectionError()), ("RETRYING", 0), marks=pytest.mark.slow
+        ),
+        pytest.param(RuntimeError(), ("RETRYING", 1), marks=pytest.mark.slow),
+        pytest.param(invalid_because_of(ValueError()), ("FAILED", 1), marks=pytest.mark.slow),
     ],
 )
 def test_the_retry_policy_applies_to_the_errors_of_a_serializer(new_engine, database, error, state):
@@ -75,6 +77,7 @@ def store_interrupted(app, database, *, takeovers, crashes=0):
     pass_time(database)
 
 
+@pytest.mark.slow
 def test_no_start_is_recorded_before_an_interruption(app, database):
     @app.subscriber("ship", delay=HOUR, retry=ONCE)
     def ship(event: Step):
@@ -86,6 +89,7 @@ def test_no_start_is_recorded_before_an_interruption(app, database):
     assert states(database) == [("DONE", 0)]
 
 
+@pytest.mark.slow
 def test_a_suspect_never_runs_beside_a_slow_one(app, database, monkeypatch):
     monkeypatch.setattr(isolation, "_TURN_WAIT_SECONDS", 0.01)
     resume = threading.Event()

@@ -110,6 +110,7 @@ def test_a_late_success_yields(store, database, claims, obstacle):
     assert not states(database, "status = 'DONE'")
 
 
+@pytest.mark.slow
 def test_a_stall_is_logged_with_the_setting(new_engine, database, caplog):
     app = an_app(new_engine(), {"durable.lease": "1s"})
     app.subscriber("solver", event_type=Step)(lambda _: ctypes.PyDLL(None).usleep(1_300_000))

@@ -170,6 +170,7 @@ def test_running_once_purges_all_old_rows(new_engine, database, monkeypatch):
     assert not rows(database, f"SELECT message_id FROM {inbox.name} WHERE subscriber = 'audit'")
 
 
+@pytest.mark.slow
 def test_a_lease_is_renewed_before_it_expires(new_engine, database):
     app = an_app(new_engine(), {"durable.lease": "3s"})
     started = threading.Event()

@@ -201,6 +201,7 @@ def test_a_hanging_handler_is_reported_and_keeps_no_other_aggregate(database, ne
         assert "1 slow handler" in app.health().components["subscribers"].detail
 
 
+@pytest.mark.slow
 def test_a_batch_ends_before_an_event_for_another_handler(app):
     batches = []
 

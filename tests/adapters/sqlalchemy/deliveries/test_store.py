@@ -365,6 +365,7 @@ def test_a_message_that_does_not_fit_is_rejected(store, database, fields):
 
 
 @pytest.mark.parametrize(("index", "stored", "commits"), [(0, 3, 1), (2**40, 2, 2)])
+@pytest.mark.slow
 def test_concurrent_callers_share_a_transaction_but_not_an_invalid_event(
     store, monkeypatch, index, stored, commits
 ):

@@ -63,6 +63,7 @@ def test_an_event_waits_for_a_distant_turn_without_a_claim_or_an_attempt(
     assert states(database)[-1] == ("PENDING", 0)
 
 
+@pytest.mark.slow
 def test_a_failed_batch_is_split_even_if_each_claim_gets_only_one_turn(
     new_engine, database, metadata, monkeypatch
 ):
