@@ -36,7 +36,7 @@ define REQUIRE_PYTHON
 endef
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-console test test-extended test-all test-mysql coverage check format services services-install services-stop services-status e2e cdc model model-durable model-aggregates overlap once faults soak guards bench bench-peers docs reference lock wheel clean
+.PHONY: help setup demo demo-console test test-extended test-all test-mysql coverage check format services services-install services-stop services-status e2e cdc model model-durable model-aggregates overlap once faults soak guards bench bench-peers docs reference lock wheel dist clean
 
 help: ## Show this list
 	@sed -n 's/^\([a-z0-9-]*\):.*## \(.*\)/\1\t\2/p' Makefile | expand -t 18
@@ -167,6 +167,14 @@ lock: $(LOCK_READY) ## Regenerate requirements/*.txt; LOCK=--upgrade upgrades th
 
 wheel: $(READY) ## Build the wheel into build/dist
 	$(BIN)/pip wheel --quiet --no-deps --no-build-isolation --wheel-dir build/dist .
+
+# The wheel is built from the sdist, which shows that the sdist is complete. With its cache, pip
+# would reuse the wheel of an earlier sdist of the same version.
+dist: $(TEST_READY) ## Build the sdist and the wheel into an empty build/dist, and test these files
+	rm -rf build/dist
+	$(BIN)/hatchling build --target sdist --directory build/dist
+	$(BIN)/pip wheel --quiet --no-deps --no-build-isolation --no-cache-dir --wheel-dir build/dist build/dist/*.tar.gz
+	PRAGMATIC_DDD_DIST=build/dist PRAGMATIC_DDD_SERVICES=package_index $(BIN)/pytest -m "" tests/wheel/test_wheel.py
 
 clean: ## Remove .venv, .venv-grpc, build/ and every cache
 	rm -rf .venv .venv-grpc build .mypy_cache .pytest_cache .ruff_cache .hypothesis .import_linter_cache .nox

@@ -178,10 +178,7 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
-      - run: make wheel
-      - run: .venv/bin/pytest tests/wheel
-        env:
-          PRAGMATIC_DDD_SERVICES: package_index
+      - run: make dist # as in a release; the job "test" runs the rest of tests/wheel
 
   docs:
     runs-on: ubuntu-24.04

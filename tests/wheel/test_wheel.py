@@ -1,4 +1,8 @@
-"""The wheel's contents, and its installation outside the checkout."""
+"""The wheel's contents, and its installation outside the checkout.
+
+`make dist` sets `PRAGMATIC_DDD_DIST` to the folder of the files to test. Without it, the tests
+build their own.
+"""
 
 import importlib
 import os
@@ -6,6 +10,7 @@ import re
 import shutil
 import subprocess
 import sys
+import tarfile
 import tomllib
 import venv
 import zipfile
@@ -13,22 +18,35 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from packaging.metadata import Metadata
 
 from tests.support import servers
 from tests.support.page import python_blocks
 
 _ROOT = Path(__file__).parent.parent.parent
 _ADAPTERS = sorted(path.parent.name for path in _ROOT.glob("adapters/*/__init__.py"))
+_DIST = os.environ.get("PRAGMATIC_DDD_DIST")
 _NO_INDEX = re.compile(r"Retrying \(Retry|Could not fetch URL|Failed to establish|timed out")
 
 
 @pytest.fixture(scope="module")
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    if _DIST:
+        return _only_file(Path(_DIST), "*.whl")
     folder = tmp_path_factory.mktemp("wheel")
     build = [sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", "--no-build-isolation"]
     subprocess.run([*build, "--wheel-dir", str(folder), str(_ROOT)], check=True)
-    (built,) = folder.glob("*.whl")
-    return built
+    return _only_file(folder, "*.whl")
+
+
+@pytest.fixture(scope="module")
+def sdist(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    if _DIST:
+        return _only_file(Path(_DIST), "*.tar.gz")
+    folder = tmp_path_factory.mktemp("sdist")
+    build = [sys.executable, "-m", "hatchling", "build", "--target", "sdist"]
+    subprocess.run([*build, "--directory", str(folder)], check=True, cwd=_ROOT)
+    return _only_file(folder, "*.tar.gz")
 
 
 @pytest.fixture(scope="module")
@@ -68,6 +86,26 @@ def test_the_wheel_holds_the_consoles_templates_and_stylesheet(wheel: Path) -> N
 
 def test_the_wheel_carries_its_licence(wheel: Path) -> None:
     assert any(name.endswith(".dist-info/licenses/LICENSE") for name in _names_in(wheel))
+
+
+def test_the_wheel_has_valid_metadata_with_the_version_and_the_readme(
+    wheel: Path, pyproject: dict[str, Any]
+) -> None:
+    metadata = Metadata.from_email(_metadata_of(wheel), validate=True)
+
+    assert str(metadata.version) == pyproject["project"]["version"]
+    assert metadata.description_content_type == "text/markdown"
+    assert metadata.description == (_ROOT / "README.md").read_text(encoding="utf-8")
+
+
+@pytest.mark.slow
+def test_the_sdist_has_the_metadata_of_the_wheel(sdist: Path, wheel: Path) -> None:
+    top_folder = sdist.name.removesuffix(".tar.gz")
+
+    with tarfile.open(sdist) as archive:
+        metadata_file = archive.extractfile(f"{top_folder}/PKG-INFO")
+        assert metadata_file is not None
+        assert metadata_file.read() == _metadata_of(wheel)
 
 
 def test_pyproject_lists_every_adapter(pyproject: dict[str, Any]) -> None:
@@ -140,6 +178,18 @@ def test_pytest_rewrites_only_the_contract_suites_of_the_wheel(wheel: Path, tmp_
     (tmp_path / "pragmatic_ddd_other" / "test_adapter.py").touch()
 
     _run(sys.executable, "-m", "pytest", "rewritten_modules.py", cwd=tmp_path)
+
+
+def _only_file(folder: Path, pattern: str) -> Path:
+    files = list(folder.glob(pattern))
+    assert len(files) == 1, f"expected one {pattern} in {folder}, got {files}"
+    return files[0].resolve()
+
+
+def _metadata_of(wheel: Path) -> bytes:
+    with zipfile.ZipFile(wheel) as archive:
+        (name,) = (name for name in archive.namelist() if name.endswith(".dist-info/METADATA"))
+        return archive.read(name)
 
 
 def _names_in(wheel: Path) -> list[str]:
