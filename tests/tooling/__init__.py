@@ -1,1 +1,1 @@
-"""The suite runner and the checks of ``make check``, with their own tests."""
+"""The suite runner, the checks of ``make check`` and the release script, with their own tests."""
