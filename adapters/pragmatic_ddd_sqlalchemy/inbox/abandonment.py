@@ -53,5 +53,7 @@ class HeldConnection:
             return
         if self.statements is not None:
             self.statements.interrupt_on_loop()
+            if self._connection.closed:  # the handler has ended meanwhile
+                return
         self._connection.invalidate()
         self._watch.terminate_session()

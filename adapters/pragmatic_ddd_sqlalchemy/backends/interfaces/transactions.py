@@ -34,7 +34,7 @@ class IRunningStatements(Protocol):
 
     @abstractmethod
     def interrupt_on_loop(self) -> None:
-        """Interrupt the running statement of an async driver."""
+        """Interrupt the running statement of an async driver, and wait until it has ended."""
 
     @abstractmethod
     def close_interrupted(self) -> None:

@@ -58,7 +58,12 @@ class SqliteStatements(IRunningStatements):
         self._connection.rollback()
 
     def interrupt_on_loop(self) -> None:
-        await_only(cast("Any", self._connection).interrupt())  # aiosqlite's is a coroutine
+        connection = cast("Any", self._connection)  # aiosqlite's methods are coroutines
+        await_only(connection.interrupt())
+        # A cancelled task closes the connection when its statement ends. Let it begin first, by
+        # waiting in the driver's queue: of two concurrent calls to close, the second never returns.
+        with contextlib.suppress(sqlite3.ProgrammingError, ValueError):  # it has closed it
+            await_only(connection.cursor())
 
     def close_interrupted(self) -> None:
         if self._was_interrupted:
