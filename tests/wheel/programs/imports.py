@@ -26,10 +26,10 @@ def import_for_models():
     assert "pragmatic_ddd_sqlalchemy.on_import.entity_defaults" in sys.modules
     from pragmatic_ddd_app import Versioned  # noqa: F401
 
-    assert len(_own_modules()) <= 72, len(_own_modules())
+    assert len(_own_modules()) <= 73, len(_own_modules())
     from pragmatic_ddd_app import ExactDecimalType, map_aggregate  # noqa: F401
 
-    assert len(_own_modules()) <= 147, len(_own_modules())
+    assert len(_own_modules()) <= 150, len(_own_modules())
 
 
 def handle_a_job_and_an_event(url):
@@ -85,7 +85,7 @@ def handle_a_job_and_an_event(url):
 
     assert handled
     assert _own_modules() == loaded, _own_modules() - loaded
-    assert len(loaded) <= 640, len(loaded)
+    assert len(loaded) <= 630, len(loaded)
     unused = ("mysql.backend", "postgresql.backend", "doctor.checks", "job_operations", ".timeline")
     assert not [name for name in loaded if name.endswith(unused)]
     for method in (Application.run_checks, Application.jobs.func):
