@@ -234,6 +234,7 @@ def test_deliveries_and_timers_are_not_reported_as_ok_without_their_tables(tmp_p
         result = run(app, check)
         assert result.status == "skipped"
         assert result.skip_reason == "cannot read the durable tables: see schema and grants"
+    engine.dispose()
 
 
 def test_a_missing_sqlite_file_is_not_created(tmp_path):

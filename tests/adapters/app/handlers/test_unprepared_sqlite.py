@@ -252,8 +252,12 @@ def test_the_default_warns_once_when_it_switches_a_database_with_tables(
 def test_a_lock_timeout_of_the_default_names_the_option(new_engine):
     engine = make_sqlite_safe(new_engine(), busy_timeout=MILLISECOND)
 
-    with engine.begin(), pytest.raises(sa.exc.OperationalError, match="prepare_sqlite=False"):
-        engine.connect().begin()
+    with (
+        engine.begin(),
+        engine.connect() as second_connection,
+        pytest.raises(sa.exc.OperationalError, match="prepare_sqlite=False"),
+    ):
+        second_connection.begin()
 
 
 @pytest.mark.parametrize(("is_prepared", "reports"), [(False, 1), (True, 0)])

@@ -357,9 +357,10 @@ def test_a_session_with_several_binds_uses_the_bind_of_the_inbox(
 
 
 def test_a_factory_that_does_not_return_a_session_is_rejected(sqlite: InboxDatabase) -> None:
-    inbox: SqlAlchemyInbox[Any] = SqlAlchemyInbox(sqlite.engine.connect, sqlite.messages)
+    connection = sqlite.engine.connect()
+    inbox: SqlAlchemyInbox[Any] = SqlAlchemyInbox(lambda: connection, sqlite.messages)
 
-    with pytest.raises(TypeError, match="Connection object"):
+    with connection, pytest.raises(TypeError, match="Connection object"):
         inbox.handle(an_arrival(), _do_nothing)
     with pytest.raises(TypeError, match="begin"):
         SqlAlchemyInbox(5)  # type: ignore[arg-type]  # the point

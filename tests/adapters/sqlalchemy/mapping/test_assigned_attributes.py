@@ -86,6 +86,7 @@ def test_one_without_a_column_is_reported_once_with_a_fix_for_map_aggregate(key,
     accounts.metadata.create_all(engine)
     with app:
         findings = [str(finding) for finding in app.diagnose()]
+    engine.dispose()
 
     (warning,) = caplog.messages
     assert f"Account._{key} is not mapped" in warning
