@@ -9,6 +9,7 @@ in CI.
 import re
 
 _ALL_BROKERS_BUT_REDIS = "adapters/(kafka|rabbitmq|rocketmq|rocketmq_grpc)/test_broker_contract.py"
+_ON_MARIADB = r"\w+\[.*mariadb"
 _DEPENDS_ON_ISOLATION = (
     "test_two_claimers_|test_concurrent_claimers_|test_reserved_row_is_due_|test_rollback_discards_"
 )
@@ -104,10 +105,27 @@ VARIANTS = {
         r"\w+\[mariadb",
     ],
     # CI has these on SQLite and PostgreSQL, and the stores that they use on each database.
-    "adapters/app/(registry/test_inbox_groups|test_toolkit).py": [r"\w+\[.*mariadb"],
+    "adapters/app/(registry/test_inbox_groups|test_toolkit).py": [_ON_MARIADB],
     # These build portable SQL. CI has them on SQLite and PostgreSQL, and their stores on MariaDB.
-    "adapters/sqlalchemy/operations/test_failing_and_throttled.py": [r"\w+\[.*mariadb"],
-    "adapters/pytest_plugin/test_(tester|existing_suites).py": [r"\w+\[.*mariadb"],
+    "adapters/sqlalchemy/operations/test_failing_and_throttled.py": [_ON_MARIADB],
+    "adapters/pytest_plugin/test_(tester|existing_suites).py": [_ON_MARIADB],
+    # The logic is in Python. CI has these on PostgreSQL, and the stores that they use on MariaDB.
+    "adapters/app/declarations/test_(cron_jobs|recurring).py": [_ON_MARIADB],
+    "adapters/app/(handlers/test_allow_commit|registry/test_job_subscribers).py": [_ON_MARIADB],
+    "adapters/app/runtime/test_(bursts|deploy_mistakes|own_events|waiting).py": [_ON_MARIADB],
+    "adapters/app/test_(jobs|late_listeners|many_subscribers).py": [_ON_MARIADB],
+    "adapters/cli/test_known_names.py": [_ON_MARIADB],
+    "adapters/pytest_plugin/test_(durable|read_models|timers).py": [_ON_MARIADB],
+    "adapters/sqlalchemy/deliveries/test_(batch_timeouts|healthy_events).py": [_ON_MARIADB],
+    "adapters/sqlalchemy/operations/test_(console_outcomes|crash_loops).py": [_ON_MARIADB],
+    "adapters/sqlalchemy/read_models/test_(cancelling|erased_events|operating).py": [_ON_MARIADB],
+    "adapters/sqlalchemy/sagas/test_saga_restarts.py": [_ON_MARIADB],
+    # Randomized. CI has them on SQLite and PostgreSQL, and the tests of sessions on MariaDB.
+    r"model/aggregates/(differential|twins)/\w+.py": [_ON_MARIADB],
+    # CI has it on PostgreSQL, and checks MariaDB's plans in query_plans.
+    "adapters/sqlalchemy/size/test_reads.py": [_ON_MARIADB],
+    # CI has the example on RocketMQ, and Redis's own page and contract.
+    "examples/test_services_over_brokers.py": [r"\w+\[redis"],
     # CI has every outage on SQLite and PostgreSQL, and MariaDB's in connections/test_timeouts.py.
     "adapters/sqlalchemy/inbox/test_outages.py": [r"test_silent_pool_\w+\[.*mariadb"],
     # Randomized. CI has it on SQLite and PostgreSQL, and the contracts of the inboxes and caches.

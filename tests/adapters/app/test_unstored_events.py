@@ -49,6 +49,13 @@ def app(new_engine, database):
     Base.metadata.drop_all(database)
 
 
+@pytest.fixture(scope="module", autouse=True)
+def _fast_collections():
+    """These tests collect garbage often, and need not scan what earlier files have left."""
+    gc.collect()
+    gc.freeze()
+
+
 @pytest.fixture
 def reported(caplog):
     """Return a function that takes the names out of the warnings so far."""

@@ -97,10 +97,10 @@ def test_a_shutdown_is_recorded_before_it_waits(app, database, wake):
     ("handler", "is_lifespan_async", "exit_code"),
     [
         ("use_pool", False, 0),
-        ("use_process_pool", False, 0),
-        ("use_executor", False, 0),
+        pytest.param("use_process_pool", False, 0, marks=pytest.mark.slow),
+        pytest.param("use_executor", False, 0, marks=pytest.mark.slow),
         ("use_executor", True, 0),
-        ("use_own_executor", True, 0),
+        pytest.param("use_own_executor", True, 0, marks=pytest.mark.slow),
         ("block_loop", False, 1),
     ],
 )

@@ -108,11 +108,11 @@ def test_the_pairs_that_are_left_out_are_rejected(pair):
 
 
 def runs():
-    """CI runs the first seed on SQLite."""
+    """CI runs the first part of the first seed, on SQLite."""
     databases = ["sqlite", "postgresql", "mariadb"]
     for name, seed, part in itertools.product(databases, range(3), range(APPLICATIONS)):
         marks = [] if name == "sqlite" else [pytest.mark.service(name)]
-        if (name, seed) != ("sqlite", 0):
+        if (name, seed, part) != ("sqlite", 0, 0):
             marks.append(pytest.mark.slow)
         yield pytest.param(name, seed, part, marks=marks, id=f"{name}-seed{seed}-part{part}")
 
