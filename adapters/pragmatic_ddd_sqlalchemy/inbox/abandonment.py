@@ -49,11 +49,9 @@ class HeldConnection:
             start_thread("inbox-terminate", self._watch.terminate_session)
 
     def _close_on_loop(self) -> None:
-        if self._connection.closed:
-            return
-        if self.statements is not None:
+        if self.statements is not None and not self._connection.closed:
             self.statements.interrupt_on_loop()
-            if self._connection.closed:  # the handler has ended meanwhile
-                return
+        if self._connection.closed:  # the handler may also have ended during the interruption
+            return
         self._connection.invalidate()
         self._watch.terminate_session()
