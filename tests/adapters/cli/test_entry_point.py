@@ -15,13 +15,14 @@ APP = "tests.adapters.cli.programs.collected_worker:create_app"
 
 
 def test_main_leaves_the_garbage_collector_of_its_caller_alone(capsys):
-    frozen_before = gc.get_freeze_count()
+    callers_object = ["created before the command"]
 
     assert main(["--help"]) == 0
 
     assert "status" in capsys.readouterr().out
     assert gc.isenabled()
-    assert gc.get_freeze_count() <= frozen_before
+    # A frozen object is not among those that the collector examines.
+    assert any(examined is callers_object for examined in gc.get_objects())
 
 
 @pytest.mark.extended
