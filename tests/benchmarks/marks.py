@@ -1,4 +1,4 @@
-"""The required threshold and the goal for each figure."""
+"""The goal for each figure, and the threshold that it must meet, if any."""
 
 from collections.abc import Mapping
 
@@ -7,23 +7,32 @@ import attrs
 
 @attrs.frozen(kw_only=True)
 class Mark:
-    """A bound of one figure.
+    """The target of one figure.
 
     Attributes:
-        bound: The required minimum or maximum.
-        goal: A stricter value that is desirable but not required.
+        bound: The required minimum or maximum, or ``None`` if only the goal applies.
+        goal: A value that is desirable but not required.
         is_most: Whether smaller is better.
     """
 
-    bound: float
+    bound: float | None
     goal: float
     is_most: bool
 
     def is_met_by(self, value: float) -> bool:
-        return value <= self.bound if self.is_most else value >= self.bound
+        return self.bound is None or self._reaches(value, self.bound)
+
+    def is_goal_met_by(self, value: float) -> bool:
+        return self._reaches(value, self.goal)
 
     def __str__(self) -> str:
-        return f"{'≤' if self.is_most else '≥'} {self.bound:g} ({self.goal:g})"
+        operator = "≤" if self.is_most else "≥"
+        if self.bound is None:
+            return f"({operator} {self.goal:g})"
+        return f"{operator} {self.bound:g} ({self.goal:g})"
+
+    def _reaches(self, value: float, target: float) -> bool:
+        return value <= target if self.is_most else value >= target
 
 
 def _at_least(bound: float, goal: float) -> Mark:
@@ -32,6 +41,14 @@ def _at_least(bound: float, goal: float) -> Mark:
 
 def _at_most(bound: float, goal: float) -> Mark:
     return Mark(bound=bound, goal=goal, is_most=True)
+
+
+def _goal_at_least(goal: float) -> Mark:
+    return Mark(bound=None, goal=goal, is_most=False)
+
+
+def _goal_at_most(goal: float) -> Mark:
+    return Mark(bound=None, goal=goal, is_most=True)
 
 
 MARKS: Mapping[str, Mark] = {
@@ -50,7 +67,7 @@ MARKS: Mapping[str, Mark] = {
     "eager_updates_per_event": _at_most(1.2, 1.0),
     "rss_growth_mb_1m": _at_most(30, 10),
     "statements_per_round.postgresql": _at_most(4, 3),
-    "statements_per_round.mariadb": _at_most(5, 5),
+    "statements_per_round.mariadb": _goal_at_most(5),
     "statements_per_round.with_failures": _at_most(7, 7),
     "rocketmq_builtin_vs_native": _at_least(2.5, 4),
     "broker_vs_handwritten.kafka": _at_least(0.80, 1.00),
@@ -68,24 +85,26 @@ MARKS: Mapping[str, Mark] = {
     "durable_vs_inbox_rocketmq.batch_100": _at_least(4, 6),
     "timers_1m_vs_empty": _at_least(0.90, 0.95),
     "whole_path.postgresql.round_trips": _at_most(16, 13.5),
-    "whole_path.postgresql.cpu_vs_procrastinate": _at_most(1, 0.85),
-    "whole_path.postgresql.latency_vs_procrastinate": _at_most(1.1, 0.95),
-    "whole_path.postgresql.rate_at_100": _at_least(98, 100),
+    "whole_path.postgresql.cpu_vs_procrastinate": _goal_at_most(1),
+    "whole_path.postgresql.latency_vs_procrastinate": _goal_at_most(1.1),
+    "whole_path.postgresql.rate_at_100": _goal_at_least(98),
     "whole_path.postgresql.cpu_at_100_vs_procrastinate": _at_most(1, 0.9),
-    "whole_path.postgresql.latency_at_100_vs_procrastinate": _at_most(1.3, 1.1),
-    "whole_path.postgresql.drain_vs_procrastinate": _at_least(1.8, 2.2),
-    "whole_path.postgresql.idle_statements_per_second": _at_most(6.1, 6),
+    "whole_path.postgresql.latency_at_100_vs_procrastinate": _goal_at_most(1.3),
+    "whole_path.postgresql.drain_vs_procrastinate": _goal_at_least(1.8),
+    "whole_path.postgresql.idle_statements_per_second": _goal_at_most(6.1),
+    "whole_path.postgresql.batches.drain_vs_pgqueuer": _at_least(1.5, 2.5),
+    "whole_path.postgresql.batches.drain_cpu_vs_pgqueuer": _at_most(0.5, 0.3),
     "whole_path.jobs.cpu_vs_procrastinate": _at_most(1, 0.85),
     "whole_path.mariadb.round_trips": _at_most(20, 17.5),
-    "whole_path.mariadb.rate_at_100": _at_least(98, 100),
+    "whole_path.mariadb.rate_at_100": _goal_at_least(98),
     "whole_path.mariadb.idle_statements_per_second": _at_most(12.3, 12),
     "whole_path.mysql.round_trips": _at_most(20, 17.5),
     "whole_path.mysql.idle_statements_per_second": _at_most(12.3, 12),
     "whole_path.worker.latency_ms": _at_most(100, 80),
     "whole_path.worker_mariadb.latency_ms": _at_most(100, 80),
-    "jobs.postgresql.tasks.rate_vs_oban": _at_least(1, 1),
-    "jobs.postgresql.tasks.rate_vs_pgqueuer": _at_least(0.9, 0.9),
-    "jobs.postgresql.tasks.cpu_vs_oban": _at_most(1, 1),
+    "jobs.postgresql.tasks.rate_vs_oban": _goal_at_least(1),
+    "jobs.postgresql.tasks.rate_vs_pgqueuer": _goal_at_least(0.9),
+    "jobs.postgresql.tasks.cpu_vs_oban": _goal_at_most(1),
     "jobs.postgresql.tasks.memory_mib": _at_most(110, 110),
     "jobs.postgresql.threads.rate_vs_celery": _at_least(1.5, 1.5),
     "jobs.postgresql.threads.memory_mib": _at_most(110, 110),

@@ -86,6 +86,24 @@ def test_table_shows_missed_thresholds() -> None:
     assert "1,234.5" in text
 
 
+@pytest.mark.parametrize(
+    ("key", "value", "is_shown"),
+    [
+        ("whole_path.postgresql.rate_at_100", 97, True),
+        ("whole_path.postgresql.rate_at_100", 98, False),
+        ("statements_per_round.mariadb", 6, True),
+        ("statements_per_round.mariadb", 5, False),
+    ],
+)
+def test_a_missed_goal_without_a_threshold_is_shown_but_fails_nothing(key, value, is_shown):
+    console = Console(record=True, width=120)
+
+    show("a part", _of_a_count(key, value), 1.0, console)
+
+    assert ("goal missed" in console.export_text()) == is_shown
+    assert missed({key: value}) == []
+
+
 def _of_a_count(key: str, value: float) -> Findings:
     findings = Findings()
     findings.figure(key, value)

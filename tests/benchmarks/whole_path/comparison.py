@@ -11,6 +11,7 @@ from tests.benchmarks.findings import Findings
 from tests.benchmarks.measurement import Measured, rotating_rounds
 from tests.benchmarks.whole_path.job_queues import (
     HAS_OBAN,
+    ConcurrentProcrastinate,
     Oban,
     PgQueuer,
     Procrastinate,
@@ -19,16 +20,31 @@ from tests.benchmarks.whole_path.job_queues import (
 from tests.benchmarks.whole_path.passes import Variant, run_pass
 from tests.benchmarks.whole_path.phases import Load, Readings
 from tests.benchmarks.whole_path.server import database_server
-from tests.benchmarks.whole_path.services import AsyncDurable, Durable, DurableJobs, Floor
+from tests.benchmarks.whole_path.services import (
+    AsyncDurable,
+    ConcurrentDurable,
+    Durable,
+    DurableBatches,
+    DurableJobs,
+    Floor,
+)
 
 _OURS = "pragmatic_ddd"
+_BATCHES = "batches"
 _MAIN = "postgresql"
+_DELAYED = "delay_1ms"
 _JOBS = "jobs"
 _PEERS = {"procrastinate": Procrastinate, "pgqueuer": PgQueuer}
 if HAS_OBAN:
     _PEERS["oban"] = Oban
+_TUNED = {
+    _BATCHES: DurableBatches,
+    "concurrent": ConcurrentDurable,
+    "concurrent_procrastinate": ConcurrentProcrastinate,
+}
+_ALL = {_OURS: Durable, **_PEERS, **_TUNED, "floor": Floor}
 VARIANTS = {
-    _MAIN: Variant(contenders={_OURS: Durable, **_PEERS, "floor": Floor}),
+    _MAIN: Variant(contenders=_ALL),
     _JOBS: Variant(contenders={_OURS: DurableJobs, "procrastinate": UnorderedProcrastinate}),
     "asyncpg": Variant(contenders={_OURS: AsyncDurable}),
     "rocketmq": Variant(contenders={_OURS: Durable}, has_rocketmq=True),
@@ -38,10 +54,10 @@ VARIANTS = {
     "worker_mariadb": Variant(
         contenders={_OURS: Durable}, database="mariadb", has_separate_worker=True
     ),
-    "delay_1ms": Variant(contenders={_OURS: Durable, **_PEERS}, delay_seconds=0.001),
+    _DELAYED: Variant(contenders=_ALL, delay_seconds=0.001),
 }
-CONTENDERS = tuple(VARIANTS[_MAIN].contenders)
-_WITH_SEVERAL_ROUNDS = (_MAIN, _JOBS)  # their ratios have targets
+CONTENDERS = tuple(_ALL)
+_WITH_SEVERAL_ROUNDS = (_MAIN, _JOBS, _DELAYED)  # their ratios have targets, or are published
 # A peer that such a variant lacks would run exactly as it does in the main variant.
 _COMPARED_WITH_MAIN = (_JOBS, "asyncpg", "rocketmq")
 _RATIOS = {
@@ -51,6 +67,7 @@ _RATIOS = {
     "latency_at_100": "steady.p50_ms",
     "drain": "drain.per_second",
 }
+_BATCH_RATIOS = {"drain": "drain.per_second", "drain_cpu": "drain.cpu_ms"}
 _COUNTS = ("trickle.round_trips", "trickle.statements", "drain.round_trips")
 _REPORTED = (
     *_COUNTS,
@@ -88,6 +105,8 @@ def run(
             )
             if _OURS in selected:
                 findings.add(_compare(name, measured))
+            if _BATCHES in selected:
+                findings.add(_compare_batches(name, measured[name]))
             # An idle process does the same with jobs, and over a slow network.
             if _OURS in selected and name != _JOBS and not variant.delay_seconds:
                 statements = _idle_statements(variant, run_one, quick=quick)
@@ -104,11 +123,11 @@ def _measure(
     variant: Variant, run_one: _RunPass, contenders: list[str], rounds: int, *, quick: bool
 ) -> _Rounds:
     if variant.delay_seconds:  # one writer cannot commit 100 times a second over this network
-        load = Load(backlog=40, trickle=15) if quick else Load(backlog=200, trickle=50)
+        load = Load(backlog=40, trickle=15) if quick else Load(backlog=500, trickle=50)
     elif quick:
         load = Load(backlog=100, trickle=20, steady=50)
     else:
-        load = Load(backlog=500, trickle=70, steady=200)
+        load = Load(backlog=1_000, trickle=70, steady=200)
     # Evenly spaced events could fall into step with the polls of a separate worker.
     load = attrs.evolve(load, has_random_arrivals=variant.has_separate_worker)
     timed_passes = {
@@ -150,14 +169,28 @@ def _compare(variant: str, measured: Mapping[str, _Rounds]) -> Findings:
         for label, figure in ratios.items():
             key = f"{prefix}.{label}_vs_{peer}"
             if peer in rounds:
-                values = {name: [readings[figure] for readings in rounds[name]] for name in rounds}
-                findings.ratio(key, Measured(values).ratio(_OURS, peer))
+                findings.ratio(key, _measured(rounds, figure).ratio(_OURS, peer))
             elif variant in _COMPARED_WITH_MAIN and peer in measured.get(_MAIN, {}):
                 findings.figure(key, _median(ours, figure) / _median(measured[_MAIN][peer], figure))
     if "steady.per_second" in ours[0]:
         findings.figure(f"{prefix}.rate_at_100", _median(ours, "steady.per_second"))
         findings.figure(f"{prefix}.latency_ms_at_100", _median(ours, "steady.p50_ms"))
     return findings
+
+
+def _compare_batches(variant: str, rounds: _Rounds) -> Findings:
+    findings = Findings()
+    for peer in _PEERS:
+        if peer not in rounds:
+            continue
+        for label, figure in _BATCH_RATIOS.items():
+            ratio = _measured(rounds, figure).ratio(_BATCHES, peer)
+            findings.ratio(f"whole_path.{variant}.{_BATCHES}.{label}_vs_{peer}", ratio)
+    return findings
+
+
+def _measured(rounds: _Rounds, figure: str) -> Measured:
+    return Measured({name: [readings[figure] for readings in rounds[name]] for name in rounds})
 
 
 def _median(rounds: list[Readings], figure: str) -> float:

@@ -8,6 +8,7 @@ import asyncio
 import json
 import sys
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 
 import asyncpg
 import pgqueuer
@@ -16,7 +17,7 @@ import sqlalchemy as sa
 import uvloop
 from sqlalchemy import orm
 
-from tests.benchmarks.whole_path.services import NOTE, POOL_SIZE, Base, Service, Setup, add_effect
+from tests.benchmarks.whole_path.services import IN_PROGRESS, NOTE, Base, Service, Setup, add_effect
 
 HAS_OBAN = sys.version_info >= (3, 12)
 if HAS_OBAN:
@@ -29,6 +30,8 @@ _DEDUPLICATE = sa.text("INSERT INTO inbox VALUES (:id) ON CONFLICT DO NOTHING")
 
 class Procrastinate(Service):
     """A worker with the default settings. A lock per aggregate keeps the order."""
+
+    concurrency = 1
 
     def __init__(self, setup: Setup) -> None:
         super().__init__(setup)
@@ -58,8 +61,21 @@ class Procrastinate(Service):
 
     async def _start(self) -> None:
         await self._worker.open_async()
-        work = self._worker.run_worker_async(install_signal_handlers=False)
+        work = self._worker.run_worker_async(
+            concurrency=self.concurrency, install_signal_handlers=False
+        )
         self._task = asyncio.create_task(work)
+
+
+class ConcurrentProcrastinate(Procrastinate):
+    """The same with as many concurrent jobs as PgQueuer and Oban have."""
+
+    concurrency = IN_PROGRESS
+
+    def __init__(self, setup: Setup) -> None:
+        super().__init__(setup)
+        # Its tasks run on the loop's executor, which has only six threads on two cores.
+        self.loop.set_default_executor(ThreadPoolExecutor(IN_PROGRESS))
 
 
 class UnorderedProcrastinate(Procrastinate):
@@ -103,7 +119,7 @@ class PgQueuer(Service):
             async with self.sessions() as session, session.begin():
                 await session.run_sync(_apply_once, json.loads(job.payload))
 
-        self._task = asyncio.create_task(worker.run(max_concurrent_tasks=POOL_SIZE))
+        self._task = asyncio.create_task(worker.run(max_concurrent_tasks=IN_PROGRESS))
 
     async def _commit(self, number: int) -> None:
         async with self.sessions() as session, session.begin():
@@ -149,7 +165,7 @@ class Oban(Service):
 
     async def _connect(self) -> None:
         self._pool = await oban.Oban.create_pool(_dsn(self.setup.url))
-        self._oban = oban.Oban(pool=self._pool, queues={"default": POOL_SIZE})
+        self._oban = oban.Oban(pool=self._pool, queues={"default": IN_PROGRESS})
 
     async def _commit(self, number: int) -> None:
         async with self.sessions() as session, session.begin():

@@ -21,7 +21,8 @@ from pragmatic_ddd_app import Application, AsyncUnitOfWork, Job, enqueue
 from pragmatic_ddd_sqlalchemy import Versioned
 
 NOTE = "x" * 200
-POOL_SIZE = 20
+IN_PROGRESS = 20  # events at a time, for each contender that handles more than one
+_POOL_SIZE = IN_PROGRESS
 _MAX_OVERFLOW = 25  # enough for 30 subscribers
 
 
@@ -98,11 +99,11 @@ class Service(ABC):
         threading.Thread(target=self.loop.run_forever, daemon=True).start()
         if self.is_async:
             url = setup.url.set(drivername=f"postgresql+{self.async_driver}")
-            self.engine = create_async_engine(url, pool_size=POOL_SIZE, max_overflow=_MAX_OVERFLOW)
+            self.engine = create_async_engine(url, pool_size=_POOL_SIZE, max_overflow=_MAX_OVERFLOW)
             self.sessions = async_sessionmaker(self.engine, expire_on_commit=False)
         else:
             self.engine = sa.create_engine(
-                setup.url, pool_size=POOL_SIZE, max_overflow=_MAX_OVERFLOW
+                setup.url, pool_size=_POOL_SIZE, max_overflow=_MAX_OVERFLOW
             )
             self.sessions = orm.sessionmaker(self.engine, expire_on_commit=False)
         self.admin = sa.create_engine(setup.url)
@@ -140,13 +141,14 @@ class Service(ABC):
         asyncio.run_coroutine_threadsafe(coroutine, self.loop).result()
 
     def _record_commit(self, session: orm.Session) -> None:
-        if "number" in session.info and not session.in_nested_transaction():
-            self.on_handled(Handled(session.info.pop("number"), time.perf_counter()))
+        if not session.in_nested_transaction():
+            for number in session.info.pop("numbers", ()):
+                self.on_handled(Handled(number, time.perf_counter()))
 
 
 def add_effect(session: orm.Session | AsyncSession, number: int, subscriber: int = 0) -> None:
     session.add(Effect(subscriber=subscriber, number=number))
-    session.info["number"] = number
+    session.info.setdefault("numbers", []).append(number)
 
 
 class Floor(Service):
@@ -225,8 +227,27 @@ class Durable(Service):
             add_effect(session, event.number, subscriber)
 
 
+class ConcurrentDurable(Durable):
+    """The same with as many concurrent calls as PgQueuer and Oban have."""
+
+    def _subscribe(self, subscriber: int) -> None:
+        @self.app.subscriber(f"bench-{subscriber}", concurrency=IN_PROGRESS)
+        def handle(event: Changed, session: orm.Session) -> None:
+            add_effect(session, event.number, subscriber)
+
+
+class DurableBatches(Durable):
+    """The same with one call at a time, which handles that many events in one transaction."""
+
+    def _subscribe(self, subscriber: int) -> None:
+        @self.app.subscriber(f"bench-{subscriber}", batch_size=IN_PROGRESS)
+        def handle(events: list[Changed], session: orm.Session) -> None:
+            for event in events:
+                add_effect(session, event.number, subscriber)
+
+
 class DurableJobs(Durable):
-    """The same with a job that has no key, and therefore no order."""
+    """``Durable`` with a job that has no key, and therefore no order."""
 
     is_ordered = False
     order_class = PlainOrder
@@ -246,7 +267,7 @@ class DurableJobs(Durable):
 
 
 class AsyncDurable(Durable):
-    """The same on asyncpg."""
+    """``Durable`` on asyncpg."""
 
     is_async = True
 
