@@ -29,17 +29,26 @@ def main(arguments: Sequence[str] | None = None) -> int:
 def run_script() -> int:
     """Run ``main`` in a process that belongs to the command.
 
-    The imported objects live until the exit, so the garbage collector need never scan them. The
-    application is imported later, and its objects are collected as usual.
+    The imported objects live until the exit, so the garbage collector need not scan them. The
+    application is imported later, so its objects are not frozen.
     """
-    if gc.isenabled() and not _missing_packages():
-        gc.disable()
-        try:
-            importlib.import_module("pragmatic_ddd_cli.commands")
-            gc.freeze()
-        finally:
-            gc.enable()
-    return main()
+    if not gc.isenabled() or _missing_packages():
+        return main()
+    gc.disable()
+    try:
+        importlib.import_module("pragmatic_ddd_cli.commands")
+        gc.freeze()
+    finally:
+        gc.enable()
+    from pragmatic_ddd_cli.loading import application_imported
+
+    try:
+        return main()
+    finally:
+        if application_imported.is_set():
+            # Frozen registries refer to the application's classes, and through them to its
+            # modules' variables. The exit would therefore not close the application's files.
+            gc.unfreeze()
 
 
 def _missing_packages() -> list[str]:

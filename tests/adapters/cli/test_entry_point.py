@@ -26,13 +26,20 @@ def test_main_leaves_the_garbage_collector_of_its_caller_alone(capsys):
 
 
 @pytest.mark.extended
-def test_a_worker_collects_the_applications_objects_and_flushes_its_files_and_logs(tmp_path):
+@pytest.mark.parametrize(
+    ("command", "handler_text"),
+    [(["run", "--once"], " handled"), (["status"], "")],
+    ids=["worker", "status"],
+)
+def test_the_script_collects_the_applications_objects_and_closes_its_files_and_logs(
+    tmp_path, command, handler_text
+):
     script = Path(sys.executable).with_name("pragmatic-ddd")
     # Without tests/startup, which would freeze objects itself.
     folders = os.pathsep.join([str(ROOT), str(ROOT / "adapters")])
 
-    worker = subprocess.run(
-        [script, "run", "--once", "--app", APP],
+    done = subprocess.run(
+        [script, *command, "--app", APP],
         cwd=tmp_path,
         env={**os.environ, "PYTHONPATH": folders},
         capture_output=True,
@@ -40,6 +47,8 @@ def test_a_worker_collects_the_applications_objects_and_flushes_its_files_and_lo
         check=False,
     )
 
-    assert worker.returncode == 0, worker.stderr
-    assert (tmp_path / "report.txt").read_text() == "enabled=True collected=True frozen=True"
+    assert done.returncode == 0, done.stderr
+    report = (tmp_path / "report.txt").read_text()
+    assert report == f"enabled=True collected=True frozen=True{handler_text}"
     assert (tmp_path / "shop.log").read_text() == "buffered\n"
+    assert list(tmp_path.glob("*.pem")) == []
