@@ -201,7 +201,8 @@ class AggregateRoot(Entity):
         """Record a broken rule without raising, so that later rules are also checked.
 
         A unit of work or a session with an outbox then raises ``BrokenRuleAggregateError`` on
-        commit. Other sessions ignore recorded rules, and ``merge`` does not copy them.
+        commit. Other sessions ignore recorded rules, and ``merge`` does not copy them. A unit of
+        work with repositories only logs a warning for a rule that a data-sync hook records.
 
         Raises:
             TypeError: ``message`` is not a ``MessageCode``, or the parameters do not match it.
