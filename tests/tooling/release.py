@@ -36,14 +36,17 @@ def with_absolute_links(markdown: str, repository: str, tag: str) -> str:
 
 
 def main(arguments: list[str]) -> None:
-    """Reject a tag that differs from the version, then make the README's links absolute."""
+    """Reject a tag that is not a release's version, then make the README's links absolute."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("repository", help="the repository on GitHub, as OWNER/REPOSITORY")
     parser.add_argument("tag", help="the version in pyproject.toml, with the prefix v")
     options = parser.parse_args(arguments)
 
     pyproject = tomllib.loads(Path("pyproject.toml").read_text(encoding="utf-8"))
-    expected_tag = f"v{pyproject['project']['version']}"
+    version = pyproject["project"]["version"]
+    if ".dev" in version:
+        sys.exit(f"expected a release's version in pyproject.toml, got {version}")
+    expected_tag = f"v{version}"
     if options.tag != expected_tag:
         sys.exit(f"expected the tag {expected_tag}, as in pyproject.toml, got {options.tag}")
 

@@ -43,6 +43,16 @@ def test_a_tag_that_differs_from_the_version_is_rejected(readme: Path, tag: str)
     assert readme.read_bytes() == _README.read_bytes()
 
 
+def test_a_development_version_is_rejected(readme: Path) -> None:
+    Path("pyproject.toml").write_text('[project]\nversion = "1.3.0.dev0"\n')
+
+    with pytest.raises(SystemExit) as stopped:
+        main(["owner/shop", "v1.3.0.dev0"])
+
+    assert stopped.value.code == "expected a release's version in pyproject.toml, got 1.3.0.dev0"
+    assert readme.read_bytes() == _README.read_bytes()
+
+
 @pytest.mark.parametrize(
     ("markdown", "expected"),
     [

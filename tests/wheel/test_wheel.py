@@ -169,6 +169,10 @@ def test_the_wheel_runs_the_quickstart_and_the_readme_in_an_environment_of_its_o
 
     assert _run(str(python), "receipts.py", cwd=tmp_path) == job.prints
 
+    _install(python, f"{wheel}[cli]", folder=tmp_path)
+
+    assert "status" in _run(str(python.with_name("pragmatic-ddd")), "--help", cwd=tmp_path)
+
 
 def test_pytest_rewrites_only_the_contract_suites_of_the_wheel(wheel: Path, tmp_path: Path) -> None:
     """An editable installation lists no modules, so pytest rewrites none of them."""
