@@ -1,0 +1,108 @@
+"""The program of ``test_call_budgets.py``: counts the calls in each step of an event's path."""
+
+import gc
+import json
+import sys
+from collections import Counter
+
+import sqlalchemy as sa
+from sqlalchemy import orm
+
+from pragmatic_ddd import AggregateRoot, DomainEvent, IUnitOfWork
+from pragmatic_ddd.application.durable.processing import DeliveryProcessor
+from pragmatic_ddd.application.outbox.eager.publisher import EagerWorker
+from pragmatic_ddd_app import Application, Versioned
+from tests.support.waiting import eventually
+
+# Since Python 3.12, these are inlined and are no longer calls.
+_COMPREHENSIONS = {"<listcomp>", "<setcomp>", "<dictcomp>"}
+# The names are the same in psycopg, where they are Python functions, and in sqlite3.
+_STATEMENT_METHODS = {"Cursor.execute", "Cursor.executemany"}
+
+
+class Base(orm.DeclarativeBase):
+    pass
+
+
+class Paid(DomainEvent, name="budgets.paid"):
+    amount: int
+
+
+class Order(Base, Versioned, AggregateRoot, name="budgets.order"):
+    __tablename__ = "orders"
+    id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+    paid: orm.Mapped[int]
+
+    def pay(self, amount: int) -> None:
+        self.paid += amount
+        self.collect_event(Paid(aggregate_id=self.id, amount=amount))
+
+
+class Receipt(Base):
+    __tablename__ = "receipts"
+    id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+    amount: orm.Mapped[int]
+
+
+def pay_order(order_id: int, work: IUnitOfWork) -> None:
+    work.get(Order, order_id).pay(10)
+
+
+def profiled(method, samples):
+    """Wrap a method, so that each call adds a sample of its work on its own thread.
+
+    Unlike ``count_calls``, it omits C functions, and keeps the counts of modules apart.
+    """
+
+    def wrapper(*arguments, **options):
+        calls = Counter()
+        statements = 0
+
+        def note(frame, event, function):
+            nonlocal statements
+            if event == "call" and frame.f_code.co_name not in _COMPREHENSIONS:
+                calls[frame.f_globals.get("__name__", frame.f_code.co_filename)] += 1
+                statements += frame.f_code.co_qualname in _STATEMENT_METHODS
+            elif event == "c_call":
+                statements += function.__qualname__ in _STATEMENT_METHODS
+
+        sys.setprofile(note)
+        try:
+            return method(*arguments, **options)
+        finally:
+            sys.setprofile(None)
+            samples.append({"calls": calls.total(), "statements": statements, "modules": calls})
+
+    return wrapper
+
+
+def print_samples(url, events):
+    """Pass events through a service one at a time, and print the samples of each step as JSON."""
+    samples = {"command": [], "delivery": [], "handler": []}
+    Application.execute = profiled(Application.execute, samples["command"])
+    EagerWorker._send = profiled(EagerWorker._send, samples["delivery"])
+    DeliveryProcessor.process = profiled(DeliveryProcessor.process, samples["handler"])
+
+    engine = sa.create_engine(url)
+    app = Application.service("budgets", engine, metadata=Base.metadata, events=[Paid])
+    handled = []
+
+    @app.subscriber("receipts")
+    def add_receipt(event: Paid, session: orm.Session) -> None:
+        session.add(Receipt(amount=event.amount))
+        handled.append(event)
+
+    Base.metadata.create_all(engine)
+    with app.session() as session, session.begin():
+        session.add(Order(id=1, paid=0))
+
+    gc.disable()  # a collection would add the calls of finalizers
+    with app:
+        for _ in range(events):
+            handled.clear()
+            app.execute(pay_order, 1)
+            eventually(lambda: handled)  # unlike the next line, it does not use the database
+            # The next event must find an empty queue and an idle worker, or it takes another path.
+            assert app.wait_until_idle()
+    engine.dispose()
+    print(json.dumps(samples))
