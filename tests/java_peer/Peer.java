@@ -15,6 +15,9 @@ import org.apache.rocketmq.common.message.Message;
  * prints the subscriber, the entity id, and the fields that differ from those it has sent.
  */
 public class Peer {
+    // On a busy machine, the first request of a new JVM can exceed the default of three seconds.
+    static final int TIMEOUT_MILLIS = 30_000;
+
     public enum Channel { WEB, SHOP }
 
     public static class Line {
@@ -23,7 +26,7 @@ public class Peer {
 
         @Override
         public boolean equals(Object other) {
-            return other instanceof Line it && productCode.equals(it.productCode) && quantity == it.quantity;
+            return other instanceof Line line && productCode.equals(line.productCode) && quantity == line.quantity;
         }
     }
 
@@ -60,43 +63,44 @@ public class Peer {
     }
 
     static Values values(String entityId) {
-        var it = new Values();
-        it.eventId = UUID.randomUUID().toString();
-        it.entityId = entityId;
-        it.operationCode = "PAY";
-        it.occurredOn = Instant.parse("2026-03-04T05:06:07.123456789Z");
-        it.version = 2;
-        it.bigId = (1L << 60) + 1;
-        it.ratio = 1e-7;
-        it.isGift = true;
-        it.raw = new byte[] {0, 127, -128, -1};
-        it.note = "\u8336 {1:\"x\"}";
-        it.imageURL = "tea.png";
-        it.longText = "x".repeat(5000); // the client compresses it
-        it.amount = new BigDecimal("12345678901234567890.50");
-        it.instant = Instant.parse("2026-01-02T03:04:05.123Z");
-        it.localAt = LocalDateTime.ofInstant(it.instant, ZoneId.systemDefault());
-        it.roundAt = it.localAt.withNano(0).withSecond(0);
-        it.legacyDate = Date.from(it.instant);
-        it.offsetAt = it.instant.atOffset(ZoneOffset.UTC);
-        it.dueDate = LocalDate.of(2026, 2, 1);
-        it.opensAt = LocalTime.of(9, 30, 0, 500_000_000);
-        it.wait = Duration.ofMillis(-3_690_500);
-        it.reference = new UUID(0, 1);
-        it.channel = Channel.WEB;
-        it.byNumber = new TreeMap<>(Map.of(-1, "x", 2, "y"));
-        it.byChannel = Map.of(Channel.SHOP, BigDecimal.TEN);
+        var values = new Values();
+        values.eventId = UUID.randomUUID().toString();
+        values.entityId = entityId;
+        values.operationCode = "PAY";
+        values.occurredOn = Instant.parse("2026-03-04T05:06:07.123456789Z");
+        values.version = 2;
+        values.bigId = (1L << 60) + 1;
+        values.ratio = 1e-7;
+        values.isGift = true;
+        values.raw = new byte[] {0, 127, -128, -1};
+        values.note = "\u8336 {1:\"x\"}";
+        values.imageURL = "tea.png";
+        values.longText = "x".repeat(5000); // the client compresses it
+        values.amount = new BigDecimal("12345678901234567890.50");
+        values.instant = Instant.parse("2026-01-02T03:04:05.123Z");
+        values.localAt = LocalDateTime.ofInstant(values.instant, ZoneId.systemDefault());
+        values.roundAt = values.localAt.withNano(0).withSecond(0);
+        values.legacyDate = Date.from(values.instant);
+        values.offsetAt = values.instant.atOffset(ZoneOffset.UTC);
+        values.dueDate = LocalDate.of(2026, 2, 1);
+        values.opensAt = LocalTime.of(9, 30, 0, 500_000_000);
+        values.wait = Duration.ofMillis(-3_690_500);
+        values.reference = new UUID(0, 1);
+        values.channel = Channel.WEB;
+        values.byNumber = new TreeMap<>(Map.of(-1, "x", 2, "y"));
+        values.byChannel = Map.of(Channel.SHOP, BigDecimal.TEN);
         var line = new Line();
         line.productCode = "tea";
         line.quantity = 2;
-        it.lines = List.of(line);
-        return it;
+        values.lines = List.of(line);
+        return values;
     }
 
     static void send(String nameServer, String topic, String broadcasts) throws Exception {
         var producer = new DefaultMQProducer(topic + "-java");
         producer.setNamesrvAddr(nameServer);
-        producer.setSendMsgTimeout(30_000);
+        producer.setSendMsgTimeout(TIMEOUT_MILLIS);
+        producer.setMqClientApiTimeout(TIMEOUT_MILLIS);
         producer.start();
         for (int number = 0; number < 5; number++) {
             var copy = new Copy();
@@ -124,6 +128,7 @@ public class Peer {
     static void read(String nameServer, String topic) throws Exception {
         var consumer = new DefaultLitePullConsumer(topic + "-java");
         consumer.setNamesrvAddr(nameServer);
+        consumer.setMqClientApiTimeout(TIMEOUT_MILLIS);
         consumer.start();
         var queues = consumer.fetchMessageQueues(topic);
         consumer.assign(queues);
