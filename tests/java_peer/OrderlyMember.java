@@ -6,7 +6,7 @@ import org.apache.rocketmq.client.consumer.listener.ConsumeOrderlyStatus;
 import org.apache.rocketmq.client.consumer.listener.MessageListenerOrderly;
 
 /**
- * An orderly consumer with default settings, which stops when its standard input ends.
+ * An orderly consumer with default settings for consuming, which stops when its standard input ends.
  *
  * <p>Arguments: the name server, the topic, the group, and a file that gets a line for each event.
  */
@@ -23,6 +23,8 @@ public class OrderlyMember {
         };
         var consumer = new DefaultMQPushConsumer(arguments[2]);
         consumer.setNamesrvAddr(arguments[0]);
+        // On a busy machine, the first request of a new JVM can exceed the default of three seconds.
+        consumer.setMqClientApiTimeout(30_000);
         consumer.subscribe(arguments[1], "*");
         consumer.registerMessageListener(listener);
         consumer.start();

@@ -329,8 +329,11 @@ def test_rows_are_sent_after_a_restore_although_the_log_has_caught_up(
         outbox.confirm_all()
         copy_while_down(data, backup)
         write_to_another_table(100_000)
+        beyond_backup = outbox.cdc._log.state().end
         outbox.add("2")
         outbox.confirm_all()
+        # A row is confirmed once it is on Kafka, which can be before Connect commits its offset.
+        eventually(lambda: (outbox.cdc._read().sent or 0) >= beyond_backup, seconds=60)
 
         copy_while_down(backup, data)
         outbox.add("3")

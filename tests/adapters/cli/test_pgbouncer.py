@@ -1,6 +1,7 @@
 """``--database`` and the documented engine settings, through PgBouncer in transaction mode."""
 
 import asyncio
+import datetime as dt
 
 import pytest
 import sqlalchemy as sa
@@ -25,6 +26,8 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore:'click[.]:DeprecationWarning"),
 ]
 
+# Without a pool, each transaction connects again, which is slow on a busy machine.
+_IDLE_TIMEOUT = dt.timedelta(seconds=60)
 _OLD_SENT_ROWS = sa.text("""
 INSERT INTO outbox_message (message_id, aggregate_type, aggregate_id, event_index, event_type,
     event_version, payload, headers, status, attempts, failures, due_at, created_at, sent_at)
@@ -90,7 +93,7 @@ def test_an_asyncpg_application_delivers_with_the_documented_settings(direct, po
             for number in range(10):
                 async with app.session() as session, session.begin():
                     session.add(Order(id=number).pay(number))
-            assert await asyncio.to_thread(app.wait_until_idle)
+            assert await asyncio.to_thread(app.wait_until_idle, _IDLE_TIMEOUT)
 
     asyncio.run(pay())
 
@@ -112,7 +115,7 @@ def test_durable_subscribers_leave_no_state_in_the_pooled_sessions(direct, poole
         for number in range(10):
             with app.session() as session, session.begin():
                 session.add(Order(id=number).pay(number))
-        assert app.wait_until_idle()
+        assert app.wait_until_idle(_IDLE_TIMEOUT)
 
     assert sorted(handled) == list(range(10))
     assert column(engine, "SHOW enable_seqscan") == ["on"]

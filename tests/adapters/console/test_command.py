@@ -38,8 +38,10 @@ def serving(*arguments, cwd=None):
                 yield client, address
         finally:
             process.send_signal(signal.SIGTERM)
-        printed = process.communicate(timeout=30)
-    assert (process.returncode, *printed) == (0, "", "")
+        stdout, stderr = process.communicate(timeout=30)
+    # A broker's client in a concurrent test may still connect to the port that the console has got.
+    errors = [line for line in stderr.splitlines() if "Invalid HTTP request" not in line]
+    assert (process.returncode, stdout, errors) == (0, "", [])
 
 
 @pytest.mark.extended
