@@ -23,10 +23,10 @@ from tests.benchmarks.measurement import rotating_rounds
 
 ROUNDS = 9
 _QUICKSTART = Path(__file__).parents[2] / "examples" / "quickstart.py"
-_MODEL_IMPORTS = "from pragmatic_ddd_app import AggregateRoot, DomainEvent, Versioned"
+_MODEL_MODULE = Path(__file__).parent / "programs" / "model_module.py"
 PROGRAMS = {
     "`import sqlalchemy.orm`, for comparison": [sys.executable, "-c", "import sqlalchemy.orm"],
-    "The imports of a model module": [sys.executable, "-c", _MODEL_IMPORTS],
+    "A model module with one aggregate and one event": [sys.executable, str(_MODEL_MODULE)],
     "`examples/quickstart.py`": [sys.executable, str(_QUICKSTART)],
     "`pragmatic-ddd --help`": [str(Path(sys.executable).with_name("pragmatic-ddd")), "--help"],
 }
