@@ -212,8 +212,7 @@ def _missing_upcasters(error: MissingUpcastersError, direction: Direction) -> li
             event.event_type,
             direction,
             f"version {version} has no upcaster, so the application cannot start",
-            f"call register_upcaster({event.__name__}, {version}, ...) on an EventTypeRegistry, "
-            "and pass serializer=OrjsonEventSerializer(registry)",
+            f"add upcasters={{{version}: function}} to the class statement of {event.__name__}",
         )
         for event, version in error.missing
     ]

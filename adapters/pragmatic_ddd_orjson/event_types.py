@@ -35,7 +35,11 @@ class MissingUpcastersError(EventTypeError):
 
     def __str__(self) -> str:
         names = (f"{event.__qualname__} from version {version}" for event, version in self.missing)
-        return f"missing upcasters: {', '.join(names)}"
+        first_version = self.missing[0][1]
+        return (
+            f"missing upcasters: {', '.join(names)}: declare each in the class statement, as in "
+            f"upcasters={{{first_version}: function}}"
+        )
 
 
 @attrs.define(init=False)
@@ -68,7 +72,7 @@ class EventTypeRegistry:
         return tuple(dict.fromkeys(self._types.values()))
 
     def register(self, *event_types: type[DomainEvent]) -> None:
-        """Register classes under their names and aliases.
+        """Register classes under their names and aliases, with the upcasters that they declare.
 
         Registering a class again has no effect. A base class without a name includes its named
         subclasses.
@@ -89,11 +93,17 @@ class EventTypeRegistry:
                     )
                 added[name] = event_type
         self._types |= added
+        for event_type in added.values():
+            for version, upcaster in event_type.event_upcasters.items():
+                self._upcasters[event_type, version] = upcaster
 
     def register_upcaster(
         self, event_type: type[DomainEvent], from_version: int, upcaster: Upcaster
     ) -> None:
         """Register a function that upgrades a payload from one version to the next.
+
+        Prefer the class keyword ``upcasters``, which applies to every registry. Use this method
+        for a class that you cannot change.
 
         A class at version 3 needs upcasters from versions 1 and 2. An upcaster may raise an error
         if payloads of its version can no longer occur.

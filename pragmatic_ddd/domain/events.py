@@ -2,14 +2,15 @@
 
 import dataclasses
 import datetime as dt
-from collections.abc import Iterable, Iterator
-from typing import ClassVar, Self
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any, ClassVar, Self
 
 import attrs
 
 from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd._plain_text import forbidden_character_note, is_plain_text
 from pragmatic_ddd.domain.annotations import annotations_of
+from pragmatic_ddd.domain.callables import check_synchronous
 from pragmatic_ddd.domain.identifiers import uuid7_text
 from pragmatic_ddd.domain.model import FrozenModel
 from pragmatic_ddd.domain.names import checked_name
@@ -25,6 +26,7 @@ MAX_ID_LENGTH = 200
 
 # Includes None for type checkers, because a database-generated id is often declared as optional.
 _GivenId = AnyId | None
+_Upcasters = Mapping[int, Callable[[dict[str, Any]], dict[str, Any]]]
 
 # mypy, and only mypy, treats this name as true. It ignores the converter of aggregate_id, so it
 # gets the constructor argument and the attribute as two declarations.
@@ -105,6 +107,23 @@ def _check_aliases(aliases: object, owner: str) -> None:
         raise TypeError(f"aliases of {owner} must be a tuple of names, got {aliases!r}")
 
 
+def _check_upcasters(upcasters: object, version: int, owner: str) -> None:
+    if not isinstance(upcasters, Mapping):
+        raise TypeError(
+            f"upcasters of {owner} must be a mapping such as {{1: function}}, got {upcasters!r}"
+        )
+    for from_version, upcaster in upcasters.items():
+        is_integer = isinstance(from_version, int) and not isinstance(from_version, bool)
+        if not (is_integer and 1 <= from_version < version):
+            raise TypeError(
+                f"upcasters of {owner}: a key is the older version that its function reads, so it "
+                f"must be an integer from 1 and below version={version}, got {from_version!r}"
+            )
+        if not callable(upcaster):
+            raise TypeError(f"upcasters of {owner} must be functions, got {upcaster!r}")
+        check_synchronous(f"upcaster of {owner}", upcaster)
+
+
 class DomainEvent(_EventBase):
     """An immutable business fact, named in the past tense.
 
@@ -122,6 +141,8 @@ class DomainEvent(_EventBase):
     - ``name``: Stable name, such as ``shop.order.paid``.
     - ``version``: Schema version, from 1. Increment it when old payloads become incompatible.
     - ``aliases``: Former names that are still accepted when deserializing.
+    - ``upcasters``: For each older version, a function that converts its JSON payload to that of
+      the next version, as in ``upcasters={1: to_cents}``. A subclass does not inherit them.
 
     Attributes:
         aggregate_id: Id of the aggregate that raised the event, as a string. The constructor
@@ -137,6 +158,7 @@ class DomainEvent(_EventBase):
     event_type: ClassVar[str] = ""
     event_version: ClassVar[int] = 1
     event_aliases: ClassVar[tuple[str, ...]] = ()
+    event_upcasters: ClassVar[_Upcasters] = {}
 
     if not MYPY:
         aggregate_id: str = attrs.field(converter=_id_as_text, validator=_is_aggregate_id)
@@ -147,15 +169,23 @@ class DomainEvent(_EventBase):
     event_index: int = 0
 
     def __init_subclass__(
-        cls, *, name: str | None = None, version: int = 1, aliases: tuple[str, ...] = ()
+        cls,
+        *,
+        name: str | None = None,
+        version: int = 1,
+        aliases: tuple[str, ...] = (),
+        upcasters: _Upcasters | None = None,
     ) -> None:
         super().__init_subclass__()
         owner = cls.__qualname__
         _check_version(version, owner)
         _check_aliases(aliases, owner)
+        if upcasters is not None:
+            _check_upcasters(upcasters, version, owner)
         cls.event_type = "" if name is None else checked_name(name, owner)
         cls.event_version = int(version)  # an enum member would be sent by name
         cls.event_aliases = tuple(checked_name(alias, owner) for alias in aliases)
+        cls.event_upcasters = dict(upcasters or {})
         _warn_of_redeclared_fields(cls)
 
     def __attrs_pre_init__(self, *_: object, **__: object) -> None:

@@ -361,7 +361,7 @@ def test_a_version_without_an_upcaster_breaks_stored_events(events):
     assert directions(events(new, "check --json")) == STORED
     result = events(new, "lock")
     assert result.code == 1
-    assert "register_upcaster(Paid, 1, ...)" in result.out
+    assert "upcasters={1: function} to the class statement of Paid" in result.out
 
 
 def test_the_file_does_not_depend_on_order_or_class_names(events):

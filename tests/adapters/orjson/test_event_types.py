@@ -211,11 +211,74 @@ def test_an_old_payload_passes_through_every_upcaster() -> None:
     )
 
 
+class OrderRefunded(
+    DomainEvent, name="shop.order.refunded", version=3, upcasters={1: to_2, 2: to_3}
+):
+    amount: int
+    currency: str
+
+
+def test_a_registry_takes_the_upcasters_that_a_class_declares() -> None:
+    registry = EventTypeRegistry(OrderRefunded)
+    registry.register(OrderRefunded)
+    payload = b'{"aggregate_id":"1","total":5}'
+
+    event = OrjsonEventSerializer(registry).deserialize(
+        payload, event_type="shop.order.refunded", event_version=1
+    )
+
+    assert event.amount == 5
+    assert event.currency == "EUR"
+
+
+def test_a_registered_upcaster_completes_the_declared_ones_but_cannot_replace_them() -> None:
+    class Partly(DomainEvent, name="shop.order.partly", version=3, upcasters={2: to_3}):
+        pass
+
+    registry = EventTypeRegistry(Partly)
+    registry.register_upcaster(Partly, 1, to_2)
+
+    assert registry.upcasters(Partly, 1) == [to_2, to_3]
+    with pytest.raises(EventTypeError, match="already"):
+        registry.register_upcaster(Partly, 2, to_2)
+
+
+def test_a_subclass_does_not_inherit_upcasters() -> None:
+    class RefundedByCard(OrderRefunded, name="shop.order.refunded-by-card", version=2):
+        pass
+
+    with pytest.raises(EventTypeError, match="RefundedByCard from version 1"):
+        EventTypeRegistry(RefundedByCard).check_upcasters()
+
+
+async def _async_upcaster(payload):
+    return payload
+
+
+@pytest.mark.parametrize(
+    ("upcasters", "expected"),
+    [
+        ([to_2], "must be a mapping"),
+        ({2: to_2}, "below version=2, got 2"),
+        ({0: to_2}, "got 0"),
+        ({"1": to_2}, "got '1'"),
+        ({True: to_2}, "got True"),
+        ({1: "to_2"}, "must be functions"),
+        ({1: _async_upcaster}, "async def"),
+    ],
+)
+def test_invalid_upcasters_are_rejected_in_the_class_statement(upcasters, expected) -> None:
+    with pytest.raises(TypeError, match=f"Wrong.*{expected}"):
+
+        class Wrong(DomainEvent, name="shop.wrong", version=2, upcasters=upcasters):
+            pass
+
+
 def test_missing_upcasters_are_reported_when_the_serializer_is_created() -> None:
     registry = a_registry(OrderPaid)
     registry.register_upcaster(OrderPaid, 2, to_3)
 
-    with pytest.raises(EventTypeError, match="OrderPaid from version 1"):
+    with pytest.raises(EventTypeError, match=r"OrderPaid from version 1: .*upcasters=\{1: "):
         OrjsonEventSerializer(registry)
 
 
