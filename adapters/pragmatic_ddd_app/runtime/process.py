@@ -90,7 +90,6 @@ class Runtime:
             table, namespace = subscriptions.context.inbox_table, subscriptions.inbox.namespace
             self.purge = InboxPurge(wiring.limited_store(), table, retention, namespace)
         self.senders = Senders(are_elsewhere=roles.isdisjoint({"write", "relay"}))
-        wiring.notifier.senders = self.senders
         self._started: contextlib.ExitStack | None = None
 
     @functools.cached_property

@@ -1,0 +1,42 @@
+"""``relay_application()`` does not disturb an application that is running."""
+
+import pytest
+
+from pragmatic_ddd_local import InMemoryEventManager
+from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
+from tests.adapters.app.shop import Order, Paid, Shipped, an_app, database
+from tests.support.waiting import eventually
+from tests.support.warning_codes import warning_codes
+
+
+@pytest.fixture
+def engine(tmp_path):
+    with database("sqlite", tmp_path) as engine:
+        yield engine
+
+
+def test_commits_still_reach_the_running_senders(engine, caplog):
+    app = an_app(engine, settings={"outbox.poll-interval": "1h"})
+    handled = []
+    app.subscriber("packing", event_type=Paid)(handled.append)
+
+    with app:
+        assert app.wait_until_idle()
+        app.relay_application()
+        for order_id in (1, 2):  # the relay's first round could find the first one
+            with app.session() as session, session.begin():
+                session.add(Order(id=order_id).pay(5))
+            eventually(lambda expected=order_id: len(handled) == expected)
+
+    assert warning_codes(caplog) == []
+
+
+def test_sharing_an_event_manager_with_the_running_application_is_reported(engine, caplog):
+    manager = InMemoryEventManager(OrjsonEventSerializer(EventTypeRegistry(Paid, Shipped)))
+    app = an_app(engine, event_manager=manager, durable=False)
+    app.subscriber("packing", event_type=Paid)(lambda _: None)
+
+    with app:
+        app.relay_application()
+
+    assert warning_codes(caplog) == ["shared-event-manager"]
