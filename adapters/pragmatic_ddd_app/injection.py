@@ -27,6 +27,7 @@ from pragmatic_ddd_app.middleware import Run, finished
 from pragmatic_ddd_app.service_scope import (
     SINGLETON_PROBLEM,
     CallValues,
+    ReservedPortError,
     SingletonCheck,
     add_call_values,
 )
@@ -293,7 +294,7 @@ class Injector:
         service = parameter.annotation
         name = getattr(service, "__qualname__", service)
         if self.container is None and service is not IBroadcastMessenger:
-            advice = f"register {name} in a punq.Container, and pass Application(container=...)"
+            advice = f"register {name} in a punq.Container, and pass it as ports= or container="
             raise self._error(parameter, f"needs a container: {advice}")
         check = SingletonCheck.of(self.container or _NO_SERVICES)
         call_values = self._call_values(event, values)
@@ -306,6 +307,8 @@ class Injector:
         if error is None:
             sources = _sources_by_key(values)
             return [sources[key] for key, _ in trial.used]
+        if isinstance(error, ReservedPortError):
+            raise self._error(parameter, f"cannot be resolved: {error}") from error
         if isinstance(error, punq.MissingDependencyError | TypeError):
             advice = _resolution_advice(error, values)
             raise self._error(parameter, f"cannot be resolved: {error}; {advice}") from error

@@ -1,6 +1,6 @@
 """The types of the keyword arguments of ``Application.service``."""
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TypedDict
 
 import punq
@@ -10,7 +10,6 @@ from pragmatic_ddd.application.outbox.encoding import HeaderSource
 from pragmatic_ddd.domain import AggregateRoot, DomainEvent, Saga
 from pragmatic_ddd.ports import (
     IConfigurationSource,
-    IEventManager,
     IEventMetrics,
     IEventSerializer,
     ITopicResolver,
@@ -19,6 +18,7 @@ from pragmatic_ddd.ports import (
 from pragmatic_ddd_app.host_container import OpenScope
 from pragmatic_ddd_app.middleware import Middleware
 from pragmatic_ddd_app.router import Router
+from pragmatic_ddd_app.wiring.arguments import EventManagerArgument
 from pragmatic_ddd_app.wiring.sessions import SessionFactory
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 
@@ -43,7 +43,7 @@ class ServiceOptions(TypedDict, total=False):
     mode: OutboxMode | str | None
     settings: Mapping[str, object] | IConfigurationSource | None
     serializer: IEventSerializer | None
-    event_manager: IEventManager | Callable[[IEventSerializer], IEventManager] | None
+    event_manager: EventManagerArgument | None
     store: SqlAlchemyOutboxStore | None
     archive: bool
     aggregate_index: bool

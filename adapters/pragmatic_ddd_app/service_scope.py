@@ -29,7 +29,7 @@ from sqlalchemy.orm import Session
 
 from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.diagnosis import Problem, warning
-from pragmatic_ddd.errors import SubscriptionError
+from pragmatic_ddd.errors import ConfigurationError, SubscriptionError
 from pragmatic_ddd_app.async_unit_of_work import AsyncUnitOfWork
 from pragmatic_ddd_sqlalchemy import SqlAlchemyUnitOfWork
 
@@ -54,6 +54,10 @@ Create = Callable[[punq.Container], object]
 
 _checks: "WeakKeyDictionary[punq.Container, SingletonCheck]" = WeakKeyDictionary()
 _children_with_singletons: list[punq.Container] = []
+
+
+class ReservedPortError(ConfigurationError):
+    """A container was asked for an adapter that only the application creates."""
 
 
 @attrs.define(eq=False)

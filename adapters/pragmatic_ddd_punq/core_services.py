@@ -108,16 +108,44 @@ def register_core_services(
             container.register(service, factory=once.get, scope=punq.Scope.singleton)
 
 
+@attrs.frozen(kw_only=True)
+class Registration:
+    """What a container knows about one registration of a service.
+
+    Attributes:
+        provider: The instance, class or function.
+        is_singleton: Whether every resolution returns the same object.
+        is_created: Whether it is a singleton that has been resolved.
+        argument_names: The names of the arguments that were registered with it.
+    """
+
+    provider: object
+    is_singleton: bool
+    is_created: bool
+    argument_names: tuple[str, ...]
+
+
+def registrations_of(container: punq.Container, service: type) -> list[Registration]:
+    """Return a service's registrations, without creating anything. punq uses the last one."""
+    # punq has no public way to read them, so its version has an upper bound.
+    found = []
+    for entry in container.registrations.build_context(service).all_registrations(service):
+        # punq wraps an instance in a function of its own.
+        is_instance = getattr(entry.builder, "__module__", None) == punq.__name__
+        registration = Registration(
+            provider=entry.builder() if is_instance else entry.builder,
+            is_singleton=entry.scope is punq.Scope.singleton,
+            is_created=id(entry) in container._singletons,  # noqa: SLF001
+            argument_names=tuple(entry.args),
+        )
+        found.append(registration)
+    return found
+
+
 def registered_provider(container: punq.Container, service: type) -> object | None:
     """Return the instance, class or function that provides a service, without creating anything."""
-    registrations = container.registrations.build_context(service).all_registrations(service)
-    if not registrations:
-        return None
-    builder = registrations[-1].builder
-    # punq wraps an instance in a function of its own.
-    is_instance = getattr(builder, "__module__", None) == punq.__name__
-    provider: object = builder() if is_instance else builder
-    return provider
+    registrations = registrations_of(container, service)
+    return registrations[-1].provider if registrations else None
 
 
 @attrs.define(eq=False)
@@ -197,7 +225,7 @@ class _Registrations:
     container: punq.Container
 
     def has(self, service: type) -> bool:
-        return bool(self._scopes(service))
+        return bool(registrations_of(self.container, service))
 
     def require(self, ports: Sequence[type], *, needed: Sequence[type]) -> None:
         """Check that the needed ports are registered as singletons.
@@ -215,19 +243,15 @@ class _Registrations:
             raise ConfigurationError(list(problems.values()))
 
     def _problem(self, port: type) -> str | None:
-        scopes = self._scopes(port)
-        if not scopes:
+        registrations = registrations_of(self.container, port)
+        if not registrations:
             return (
                 f"{port.__name__} is not registered: "
                 f"container.register({port.__name__}, instance=...)"
             )
-        if scopes[-1] is not punq.Scope.singleton:
+        if not registrations[-1].is_singleton:
             return (
-                f"{port.__name__} must be a singleton, but is registered as {scopes[-1].name}: "
+                f"{port.__name__} must be a singleton, but is registered as transient: "
                 "register an instance, or use scope=punq.Scope.singleton"
             )
         return None
-
-    def _scopes(self, service: type) -> list[punq.Scope]:
-        context = self.container.registrations.build_context(service)
-        return [registration.scope for registration in context.all_registrations(service)]

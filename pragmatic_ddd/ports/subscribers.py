@@ -68,7 +68,7 @@ class ISubscriberRegistry(Protocol):
 
         Args:
             code: The subscriber's name, unique among the subscribers of this event.
-            event_type: The event's class.
+            event_type: The event's class. The handler does not get the events of its subclasses.
             handler: Called with the event, possibly more than once for the same ``event_id``.
             condition: Called for each event. If it returns ``False``, the handler is skipped.
             depends_on: Codes of subscribers that must succeed first. They may be registered later,

@@ -8,10 +8,11 @@ from pathlib import Path
 from typing import Any
 
 import attrs
+import punq
 import pytest
 import sqlalchemy as sa
 
-from pragmatic_ddd import DomainEvent, Job
+from pragmatic_ddd import DomainEvent, IEventManager, Job
 from pragmatic_ddd.application.durable.intake import Intake
 from pragmatic_ddd.application.events.wire_format import direct_message
 from pragmatic_ddd.ports import Delivery
@@ -242,6 +243,33 @@ class DurableBrokerTests:
                 recorder.schedule_event("order", "a", event, name="start", after=dt.timedelta())
             wait_for(lambda: bool(seen), _PATIENCE_SECONDS, "the saga's event")
         assert [(type(event), event.label) for event in seen] == [(Echo, "timeout+echo")]
+
+    def test_the_class_in_the_ports_delivers_as_the_url_does(self, tmp_path) -> None:
+        service = Service(self.over, tmp_path)
+        over = broker(self.over)
+        by_url = service.application(events=[Count])
+        app = Application.service(
+            "shop",
+            by_url.engine,
+            metadata=sa.MetaData(),
+            events=[Count],
+            ports=punq.Container().register(IEventManager, over.manager),
+            topic=service.name,
+            group=f"{service.name}-group",
+            settings={**over.settings, **over.one_attempt, **over.address},
+        )
+        handled: list[Count] = []
+        app.subscriber("counter", event_type=Count)(handled.append)
+
+        with service.with_topics(app):
+            with app.session() as session, session.begin():
+                enqueue(session, Count(number=7))
+            wait_for(lambda: bool(handled), _PATIENCE_SECONDS, "the job")
+
+        assert [job.number for job in handled] == [7]
+        assert type(app.event_manager) is over.manager
+        assert app.event_manager.source == "/shop"
+        assert by_url.internals.compare_destination() is None
 
     @pytest.mark.slow
     @pytest.mark.timeout(300)

@@ -1,8 +1,8 @@
 """Checks and defaults for the arguments of ``Application``."""
 
 import importlib.util
-from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, TypeAlias
 
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncEngine
@@ -17,7 +17,12 @@ from pragmatic_ddd.application.configuration._warnings import MisuseLayer
 from pragmatic_ddd.application.inputs.arguments import check_port, check_type, safe_repr
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.errors import ConfigurationError, UnitOfWorkError
-from pragmatic_ddd.ports import IConfigurationSource, IEventSerializer, message_headers
+from pragmatic_ddd.ports import (
+    IConfigurationSource,
+    IEventManager,
+    IEventSerializer,
+    message_headers,
+)
 from pragmatic_ddd.ports.serialization import IEventTypeCatalogue
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
@@ -28,6 +33,9 @@ from pragmatic_ddd_sqlalchemy.timers.firing import TIMER_HEADER
 
 if TYPE_CHECKING:
     from pragmatic_ddd_opentelemetry import Tracing
+
+EventManagerFactory: TypeAlias = Callable[[IEventSerializer], IEventManager]
+EventManagerArgument: TypeAlias = IEventManager | type[IEventManager] | EventManagerFactory
 
 ALL_ROLES = ("write", "relay", "consume")
 SETTINGS_ARGUMENT = "the settings argument"  # the name of that configuration source

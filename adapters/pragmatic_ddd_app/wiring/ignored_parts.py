@@ -11,6 +11,7 @@ import punq
 
 from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.configuration.sources import keys_of, origin_of
+from pragmatic_ddd.application.inputs.arguments import offers
 from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.ports import (
     IConfigurationSource,
@@ -23,6 +24,7 @@ from pragmatic_ddd.ports import (
 from pragmatic_ddd_app.wiring.arguments import SETTINGS_ARGUMENT
 from pragmatic_ddd_app.wiring.messaging import Messaging
 from pragmatic_ddd_app.wiring.outbox import Wiring
+from pragmatic_ddd_orjson import OrjsonEventSerializer, ValueCodecs
 from pragmatic_ddd_punq.core_services import registered_provider
 
 _logger = logging.getLogger(__name__)
@@ -41,24 +43,32 @@ def warn_of_ignored_parts(
     if roles and (keys := _ignored_broker_keys(wiring.messaging)):
         _misuse.always("ignored-setting").warn(
             "the application has no broker, so it ignores %s, and events reach only its own "
-            "subscribers: pass the broker's URL as broker=",
+            "subscribers: pass the broker's URL as broker=, or register its event manager's class "
+            "as IEventManager in ports=",
             ", ".join(keys),
+        )
+    if description := _unshared_serializer(wiring.messaging):
+        _misuse.always("serializer-not-shared").warn(
+            "only the event manager has %s, so the outbox stores and sends events without it: "
+            "also pass it as serializer=, or register it as IEventSerializer in ports=",
+            description,
         )
     if container is None:
         return
     for port, argument, used in _ports_of(wiring, roles):
         if _is_ignored(container, port, used, wiring.messaging):
             _misuse.always("ignored-port").warn(
-                "the application does not use the %s in container=, which provides only the "
-                "services of handlers and commands: pass it as %s=",
+                "the application does not use the %s in its container: pass it as %s=, or register "
+                "it first, and then pass the container to Application.service as ports=",
                 port.__name__,
                 argument,
             )
 
 
 def _ignored_broker_keys(messaging: Messaging) -> list[str]:
-    # A topic or a group that is passed as an argument has its own warning.
-    if messaging.has_broker or messaging.is_custom or messaging.misses_broker:
+    if messaging.has_broker or messaging.is_custom or messaging.is_in_memory:
+        return []
+    if messaging.misses_broker:  # a topic or a group that is an argument has its own warning
         return []
     settings = messaging.settings
     return [
@@ -67,6 +77,25 @@ def _ignored_broker_keys(messaging: Messaging) -> list[str]:
         if settings.get(key)
         and (key in _BROKER_KEYS or origin_of(settings, key).endswith(SETTINGS_ARGUMENT))
     ]
+
+
+def _unshared_serializer(messaging: Messaging) -> str | None:
+    """Describe the event manager's serializer if it may write other payloads than the outbox's."""
+    manager_serializer = getattr(messaging.inspected, "serializer", None)
+    used = messaging.serializer
+    if not offers(manager_serializer, IEventSerializer):
+        return None
+    if type(manager_serializer) not in (OrjsonEventSerializer, type(used)):
+        return f"the serializer {type(manager_serializer).__qualname__}"
+    is_default = type(used) is OrjsonEventSerializer and not _has_own_codecs(used)
+    if is_default and _has_own_codecs(manager_serializer):
+        return "the serializer with your own codecs"
+    return None
+
+
+def _has_own_codecs(serializer: object) -> bool:
+    codecs = cast("OrjsonEventSerializer", serializer).registry.codecs
+    return type(codecs) is not ValueCodecs or codecs.internals.has_text_formats
 
 
 def _ports_of(wiring: Wiring, roles: Collection[str]) -> Iterator[tuple[type, str, object]]:

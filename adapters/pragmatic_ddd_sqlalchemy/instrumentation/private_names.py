@@ -1,9 +1,12 @@
-"""The private and undocumented names of SQLAlchemy that the library uses.
+"""The private and undocumented names of SQLAlchemy and punq that the library uses.
 
-They are the reason for the upper bound on its version. A test checks that the installed version has
-each of them. The core uses some too, in ``pragmatic_ddd/_orm.py``.
+They are the reason for the upper bounds on both. A test checks that the installed versions have
+each of them. The core uses some of SQLAlchemy's too, in ``pragmatic_ddd/_orm.py``.
 
 ``Base`` stands for a declarative base, and ``instance`` for a mapped object.
+
+punq has no public way to read a registration, so ``pragmatic_ddd_punq.core_services`` and the
+pytest plugin use the names in ``PUNQ_NAMES``.
 
 The library also uses private names of these packages, whose versions have no upper bound:
 
@@ -103,4 +106,16 @@ PRIVATE_NAMES = (
     "util.greenlet_spawn",
     "util.concurrency.in_greenlet",
     "util.ThreadLocalRegistry",
+)
+
+PUNQ_NAMES = (
+    # They list the registrations of a service. The pytest plugin also builds on the first.
+    "Container.registrations.build_context",
+    "_ResolutionContext.all_registrations",
+    # They give a registration's provider, scope and arguments.
+    "_Registration.builder",
+    "_Registration.scope",
+    "_Registration.args",
+    # It shows whether a singleton has been resolved, by the id of its registration.
+    "Container._singletons",
 )

@@ -33,6 +33,8 @@ class Broker(ABC):
         services: The services that it needs, by their names in ``tests/services``.
         victim: The service that is killed in the middle of a run.
         url: The ``broker`` argument of an ``Application``.
+        manager: The class of its event manager.
+        address: The setting that gives that class its address.
         settings: For an ``Application`` whose messages are taken over soon after it stops.
         one_attempt: Settings with which the first failure dead-letters a message.
         takeover_seconds: How long a takeover may take despite ``settings``.
@@ -42,6 +44,8 @@ class Broker(ABC):
     services: Sequence[str]
     victim: str
     url: str
+    manager: type[IEventManager]
+    address: Mapping[str, str]
     settings: Mapping[str, object]
     one_attempt: Mapping[str, object]
     takeover_seconds: float = 0

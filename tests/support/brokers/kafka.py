@@ -33,6 +33,8 @@ class Kafka(Broker):
     services = ("kafka",)
     victim = "kafka"
     url = f"kafka://{servers.kafka_bootstrap()}"
+    manager = KafkaEventManager
+    address = MappingProxyType({"kafka.bootstrap-servers": servers.kafka_bootstrap()})
     settings = MappingProxyType({"kafka.session-timeout": "4s"})
     one_attempt = MappingProxyType({"kafka.max-attempts": 1})
 

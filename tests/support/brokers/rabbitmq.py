@@ -14,6 +14,8 @@ class RabbitMq(Broker):
     services = ("rabbitmq",)
     victim = "rabbitmq"
     url = servers.rabbitmq_url()
+    manager = RabbitMqEventManager
+    address = MappingProxyType({"rabbitmq.url": url})
     settings = MappingProxyType({"rabbitmq.heartbeat": "3s"})
     one_attempt = MappingProxyType({"rabbitmq.max-attempts": 1})
 

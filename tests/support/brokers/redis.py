@@ -16,6 +16,8 @@ class Redis(Broker):
     services = ("redis",)
     victim = "redis"
     url = servers.redis_url()
+    manager = RedisStreamsEventManager
+    address = MappingProxyType({"redis.url": url})
     settings = MappingProxyType({"redis.lease": "2s", "redis.partitions": 2})
     one_attempt = MappingProxyType({"redis.max-attempts": 1})
 

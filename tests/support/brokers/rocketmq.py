@@ -18,6 +18,8 @@ class RocketMq(Broker):
     services = ("rocketmq",)
     victim = "rocketmq-broker"
     url = f"rocketmq://{servers.rocketmq_name_server()}"
+    manager = RocketMqEventManager
+    address = MappingProxyType({"rocketmq.name-server": servers.rocketmq_name_server()})
     settings = MappingProxyType({"rocketmq.library": str(_LIBRARY)} if _LIBRARY else {})
     one_attempt = MappingProxyType({"rocketmq.max-reconsume-times": 0})
     takeover_seconds = 150  # the broker drops a silent member after two minutes

@@ -16,6 +16,8 @@ class RocketMqGrpc(Broker):
     services = ("rocketmq",)
     victim = "rocketmq-broker"
     url = f"rocketmq+grpc://{servers.rocketmq_grpc_endpoint()}"
+    manager = RocketMqGrpcEventManager
+    address = MappingProxyType({"rocketmq-grpc.endpoints": servers.rocketmq_grpc_endpoint()})
     settings = MappingProxyType(
         {
             "rocketmq-grpc.invisible-time": "10s",

@@ -1,5 +1,7 @@
 """An application reports the ports and broker settings that it ignores, and no others."""
 
+from decimal import Decimal
+
 import punq
 import pytest
 
@@ -12,7 +14,7 @@ from pragmatic_ddd.ports import (
     IOutboxStore,
 )
 from pragmatic_ddd_local import CountingMetrics, InMemoryEventManager, InMemoryOutboxStore
-from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
+from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer, TextFormat, ValueCodecs
 from pragmatic_ddd_punq import register_core_services
 from tests.adapters.app.shop import Paid, Shipped, an_app, database
 from tests.support.warning_codes import warning_codes
@@ -104,6 +106,7 @@ def test_the_check_calls_no_factory(engine, caplog, scope):
         ("REDIS_URL", {"settings": {"redis.url": "redis://broker"}}, ["ignored-setting"]),
         ("ROCKETMQ_NAME_SERVER", {"roles": []}, []),
         ("ROCKETMQ_NAME_SERVER", {"event_manager": InMemoryEventManager, "durable": False}, []),
+        ("ROCKETMQ_NAME_SERVER", {"event_manager": InMemoryEventManager, "topic": "shop"}, []),
         ("ROCKETMQ_NAME_SERVER", {"topic": "shop"}, ["topic-without-broker"]),
     ],
 )
@@ -115,3 +118,44 @@ def test_broker_settings_need_a_broker(
     start_and_stop(an_app(engine, **arguments))
 
     assert warning_codes(caplog) == expected
+
+
+class OwnSerializer(OrjsonEventSerializer):
+    pass
+
+
+def of_another_class():
+    return OwnSerializer(EventTypeRegistry(Paid, Shipped))
+
+
+def with_own_codecs():
+    codecs = ValueCodecs(text_formats={Decimal: TextFormat(write=str, read=Decimal)})
+    return OrjsonEventSerializer(EventTypeRegistry(Paid, Shipped, codecs=codecs))
+
+
+@pytest.mark.parametrize("roles", [[], "write,relay,consume"])
+@pytest.mark.parametrize(
+    ("for_manager", "for_application", "is_reported"),
+    [
+        (of_another_class, None, True),
+        (of_another_class, a_serializer, True),
+        (of_another_class, of_another_class, False),
+        (with_own_codecs, None, True),
+        (with_own_codecs, with_own_codecs, False),
+        (a_serializer, None, False),
+    ],
+)
+def test_a_serializer_that_only_the_event_manager_has_is_reported(
+    engine, caplog, *, for_manager, for_application, is_reported, roles
+):
+    app = an_app(
+        engine,
+        event_manager=InMemoryEventManager(for_manager()),
+        serializer=for_application and for_application(),
+        durable=False,
+        roles=roles,
+    )
+
+    start_and_stop(app)
+
+    assert warning_codes(caplog) == (["serializer-not-shared"] if is_reported else [])

@@ -3,13 +3,14 @@
 import fnmatch
 import re
 
+import punq
 import pytest
 import sqlalchemy as sa
 from sqlalchemy import orm
 from sqlalchemy.ext.associationproxy import association_proxy
 from sqlalchemy.orm.collections import collection_adapter
 
-from pragmatic_ddd_sqlalchemy.instrumentation.private_names import PRIVATE_NAMES
+from pragmatic_ddd_sqlalchemy.instrumentation.private_names import PRIVATE_NAMES, PUNQ_NAMES
 from tests.support.script import ROOT
 
 
@@ -88,6 +89,17 @@ def test_sqlalchemy_has_every_listed_name(samples):
 
     assert {name.partition(".")[0] for name in PRIVATE_NAMES} == samples.keys()
     assert not missing, f"SQLAlchemy {sa.__version__} lacks {missing}: see private_names.py"
+
+
+def test_punq_has_every_listed_name():
+    container = punq.Container()
+    context = container.registrations.build_context(punq.Container)
+    (registration,) = context.all_registrations(punq.Container)
+    objects = {"Container": container, "_ResolutionContext": context, "_Registration": registration}
+
+    missing = [name for name in PUNQ_NAMES if not exists(objects, name)]
+
+    assert not missing, f"punq {punq.__version__} lacks {missing}: see private_names.py"
 
 
 def test_one_module_of_the_core_looks_for_the_attributes_of_sqlalchemy():

@@ -1,0 +1,120 @@
+"""Turns the ports in a punq container into the arguments of ``Application.service``."""
+
+import contextlib
+from collections.abc import Iterator, Mapping
+from typing import Any, NoReturn
+
+import attrs
+import punq
+
+from pragmatic_ddd.application.inputs.arguments import check_type
+from pragmatic_ddd.errors import ConfigurationError
+from pragmatic_ddd.ports import (
+    IConfigurationSource,
+    IEventManager,
+    IEventMetrics,
+    IEventSerializer,
+    IOutboxStore,
+    ITopicResolver,
+)
+from pragmatic_ddd_app.service_scope import ReservedPortError
+from pragmatic_ddd_app.wiring.brokers import broker_class_of
+from pragmatic_ddd_local import InMemoryEventManager
+from pragmatic_ddd_punq.core_services import Registration, registrations_of
+
+_ARGUMENTS: dict[type, str] = {
+    IEventSerializer: "serializer",
+    IConfigurationSource: "settings",
+    IEventMetrics: "metrics",
+    IOutboxStore: "store",
+    ITopicResolver: "topic",
+}
+
+
+@contextlib.contextmanager
+def options_with_ports(
+    options: Mapping[str, Any], ports: punq.Container
+) -> Iterator[dict[str, Any]]:
+    """Yield the options, with an argument for each port that the container has.
+
+    If the block has created an application with a built-in event manager, the container no longer
+    resolves that port.
+    """
+    check_type("ports", ports, punq.Container)
+    _check_given_once(options, ports)
+    completed = {**options, "container": ports}
+    if registration := _event_manager_registration(ports):
+        completed["event_manager"] = _event_manager_argument(ports, registration)
+    event_manager = completed.get("event_manager")
+    is_custom = event_manager is not None and not _is_built_in(event_manager)
+    for port, argument in _ARGUMENTS.items():
+        if port is ITopicResolver and is_custom:
+            continue  # the program or punq passes it to that event manager
+        if registrations_of(ports, port):
+            completed[argument] = ports.resolve(port)
+    yield completed
+    if registration and not is_custom:
+        # As a singleton, so that register_core_services also reports this error.
+        ports.register(IEventManager, factory=_reject_resolution, scope=punq.Scope.singleton)
+
+
+def _check_given_once(options: Mapping[str, Any], ports: punq.Container) -> None:
+    problems = []
+    if options.get("container") is not None:
+        problems.append("pass either ports or container, not both: ports also provides services")
+    alternatives = [
+        *_ARGUMENTS.items(),
+        (IEventManager, "event_manager"),
+        (IEventManager, "broker"),
+    ]
+    for port, argument in alternatives:
+        if options.get(argument) is not None and registrations_of(ports, port):
+            problems.append(
+                f"{port.__name__} is in ports, and {argument}= is given too: remove one"
+            )
+    if problems:
+        raise ConfigurationError(problems)
+
+
+def _event_manager_registration(ports: punq.Container) -> Registration | None:
+    """Return the program's last registration, also if an earlier application has reserved it."""
+    for registration in reversed(registrations_of(ports, IEventManager)):
+        if registration.provider is not _reject_resolution:
+            return registration
+    return None
+
+
+def _event_manager_argument(ports: punq.Container, registration: Registration) -> object:
+    provider = registration.provider
+    # A singleton that has been resolved may already have subscribers, so it counts as an instance.
+    if registration.is_created or not _is_built_in(provider):
+        return lambda serializer: ports.resolve(IEventManager, serializer=serializer)
+    if registration.argument_names:
+        problem = (
+            "the application creates a built-in IEventManager itself, and would ignore the "
+            f"arguments of its registration ({', '.join(registration.argument_names)}): remove "
+            "them, and use the settings, or register the broker's config object and other ports"
+        )
+        raise ConfigurationError([problem])
+    broker = broker_class_of(provider)
+    if broker is None:
+        return provider
+    config_class = broker.adapter.load(broker.adapter.config)
+    if not registrations_of(ports, config_class):
+        return broker
+    config = ports.resolve(config_class)
+    check_type(f"{config_class.__name__} in ports", config, config_class)
+    return attrs.evolve(broker, config=config)
+
+
+def _is_built_in(event_manager: object) -> bool:
+    return event_manager is InMemoryEventManager or broker_class_of(event_manager) is not None
+
+
+def _reject_resolution() -> NoReturn:
+    problem = (
+        "the application creates its own IEventManager, so one from the container would receive "
+        "no events: declare subscribers on a Router, and use app.event_manager to publish without "
+        "the outbox"
+    )
+    raise ReservedPortError([problem])
