@@ -1,6 +1,6 @@
-"""Wire the ports in a punq composition root, with the in-memory event manager or RocketMQ.
+"""Wire the eager publisher and the relay by hand, with the in-memory event manager or RocketMQ.
 
-This is the alternative to ``Application.service``; for a new service, start with quickstart.py.
+This program has no ``Application``. For a new service, start with composition_root.py.
 
 In a clone, run pip install ".[app]", then run this file with the argument in-memory, which needs no
 server. For RocketMQ, pass rocketmq, and set ROCKETMQ_NAME_SERVER=127.0.0.1:9876.
@@ -69,7 +69,11 @@ orders = sa.Table(
 )
 orm.registry().map_imperatively(Order, orders, version_id_col=orders.c.version)
 
-DEFAULTS = {"event.topic.default": "shop-orders", "rocketmq.consumer-group": "shop-warehouse"}
+DEFAULTS = {
+    "event.topic.default": "shop-orders",
+    "rocketmq.consumer-group": "shop-warehouse",
+    "outbox.poll-interval": "1s",  # a hand-wired relay otherwise polls every five minutes
+}
 
 
 def create_container(engine: sa.Engine, settings: IConfigurationSource, bus: str) -> punq.Container:

@@ -29,6 +29,7 @@ _PYRIGHT_PAGES = [
     *sorted((_ROOT / "docs/tutorial").glob("*.md")),
     _ROOT / "docs/how-to/flask-and-scripts.md",
     _ROOT / "docs/how-to/aggregates.md",
+    _ROOT / "docs/how-to/composition-root.md",
     _ROOT / "docs/how-to/subscribers.md",
     _ROOT / "docs/how-to/from-celery.md",
 ]
@@ -213,10 +214,10 @@ def _write_programs(pages: list[Path], folder: Path) -> list[str]:
 
 
 @pytest.mark.parametrize("page", _READMES, ids=lambda page: page.name)
-def test_a_readme_runs_both_examples_and_checks_their_output(page: Path) -> None:
-    aggregate, job = python_blocks(page)
+def test_a_readme_runs_its_examples_and_checks_their_output(page: Path) -> None:
+    aggregate, root, job = python_blocks(page)
 
-    for example in (aggregate, job):
+    for example in (aggregate, root, job):
         assert (example.is_run, example.is_hidden, example.service) == (True, False, None)
         assert example.prints
 

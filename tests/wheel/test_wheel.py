@@ -156,11 +156,11 @@ def test_the_wheel_runs_the_quickstart_and_the_readme_in_an_environment_of_its_o
     python = tmp_path / "venv" / "bin" / "python"
     _install(python, f"{wheel}[app]", folder=tmp_path)
     quickstart = str(shutil.copy(_ROOT / "examples" / "quickstart.py", tmp_path))
-    example, job = python_blocks(_ROOT / "README.md")
-    (tmp_path / "readme.py").write_text(example.source)
+    example, root, job = python_blocks(_ROOT / "README.md")
+    (tmp_path / "readme.py").write_text(f"{example.source}\n{root.source}")
 
     assert _run(str(python), quickstart, cwd=tmp_path).strip()
-    assert _run(str(python), "readme.py", cwd=tmp_path) == example.prints
+    assert _run(str(python), "readme.py", cwd=tmp_path) == example.prints + root.prints
     assert _run(
         str(python), "-c", "import pragmatic_ddd; print(pragmatic_ddd.__file__)", cwd=tmp_path
     ).startswith(str(tmp_path))
