@@ -29,7 +29,8 @@ QUICK_TESTS = PYTHONDONTWRITEBYTECODE= PYTHONPATH="$(CURDIR)/tests/startup" $(BI
 AGGREGATE_TESTS = $(if $(COMMANDS),differential) $(if $(PROGRAMS),twins) $(if $(RUNS),test_aggregate_model.py)
 QUICK_MYSQL_TESTS := -m "not slow" tests/contracts/test_outbox_store.py tests/acceptance/kinds \
 	tests/adapters/sqlalchemy/deliveries/test_store.py tests/adapters/sqlalchemy/deliveries/test_failures.py \
-	tests/adapters/sqlalchemy/timers/test_timers.py tests/adapters/sqlalchemy/sagas/test_sagas.py
+	tests/adapters/sqlalchemy/timers/test_timers.py tests/adapters/sqlalchemy/sagas/test_sagas.py \
+	tests/adapters/sqlalchemy/connections/test_process_list.py
 
 define REQUIRE_PYTHON
 @$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Python 3.11 or newer is required; select one with: make PYTHON=python3.12 ...")'
