@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 from tests.support import servers
 from tests.tooling import extended
 from tests.tooling.quick import quick_tests
-from tests.tooling.redundant_variants import is_redundant
+from tests.tooling.redundant_variants import is_covered_on_mariadb, is_redundant
 from tests.tooling.scratch import temporary_files_in_memory
 
 _ROOT = Path(__file__).parent.parent
@@ -105,8 +105,13 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
     """Mark the ``quick`` tests and the redundant, ``slow`` ones. Reject a cited slow test."""
     for item in items:
-        if is_redundant(item.nodeid) and _citation(item) not in _cited_tests():
-            item.add_marker(pytest.mark.slow)
+        if is_redundant(item.nodeid):
+            _defer_unless_cited(item)
+    # The listed variants are marked first, so that no test loses both database servers.
+    node_ids_in_ci = {item.nodeid for item in items if not item.get_closest_marker("slow")}
+    for item in items:
+        if is_covered_on_mariadb(item.nodeid, node_ids_in_ci):
+            _defer_unless_cited(item)
     for item in quick_tests(items):
         item.add_marker("quick")
     slow = {_citation(item) for item in items if item.get_closest_marker("slow")}
@@ -115,6 +120,11 @@ def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
             "tests cited in the documentation or guards.toml must run in CI; "
             f"remove the slow marker from: {', '.join(sorted(cited))}"
         )
+
+
+def _defer_unless_cited(item: pytest.Function) -> None:
+    if _citation(item) not in _cited_tests():
+        item.add_marker(pytest.mark.slow)
 
 
 def _citation(item: pytest.Function) -> str:
