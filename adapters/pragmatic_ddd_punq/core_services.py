@@ -142,6 +142,18 @@ def registrations_of(container: punq.Container, service: type) -> list[Registrat
     return found
 
 
+def registered_classes(container: punq.Container) -> list[type]:
+    """Return the classes under which the container or one of its parents has a registration."""
+    found = []
+    scope = container.registrations._Registry__registrations  # type: ignore[attr-defined]  # noqa: SLF001
+    while scope is not None:
+        for service, entries in scope.entries.items():
+            if entries and isinstance(service, type):  # a failed lookup leaves an empty list
+                found.append(service)
+        scope = scope.parent
+    return found
+
+
 def registered_provider(container: punq.Container, service: type) -> object | None:
     """Return the instance, class or function that provides a service, without creating anything."""
     registrations = registrations_of(container, service)

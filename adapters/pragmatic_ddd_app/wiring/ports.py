@@ -1,6 +1,7 @@
 """Turns the ports in a punq container into the arguments of ``Application.service``."""
 
 import contextlib
+import inspect
 from collections.abc import Iterator, Mapping
 from typing import Any, NoReturn
 
@@ -8,6 +9,7 @@ import attrs
 import punq
 
 from pragmatic_ddd.application.inputs.arguments import check_type
+from pragmatic_ddd.domain.annotations import signature_of
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports import (
     IConfigurationSource,
@@ -20,7 +22,7 @@ from pragmatic_ddd.ports import (
 from pragmatic_ddd_app.service_scope import ReservedPortError
 from pragmatic_ddd_app.wiring.brokers import broker_class_of
 from pragmatic_ddd_local import InMemoryEventManager
-from pragmatic_ddd_punq.core_services import Registration, registrations_of
+from pragmatic_ddd_punq.core_services import Registration, registered_classes, registrations_of
 
 _ARGUMENTS: dict[type, str] = {
     IEventSerializer: "serializer",
@@ -29,6 +31,7 @@ _ARGUMENTS: dict[type, str] = {
     IOutboxStore: "store",
     ITopicResolver: "topic",
 }
+_EVENT_MANAGER_ARGUMENTS = ("event_manager", "broker")
 
 
 @contextlib.contextmanager
@@ -42,6 +45,7 @@ def options_with_ports(
     """
     check_type("ports", ports, punq.Container)
     _check_given_once(options, ports)
+    _check_registered_as_ports(options, ports)
     completed = {**options, "container": ports}
     if registration := _event_manager_registration(ports):
         completed["event_manager"] = _event_manager_argument(ports, registration)
@@ -51,7 +55,7 @@ def options_with_ports(
         if port is ITopicResolver and is_custom:
             continue  # the program or punq passes it to that event manager
         if registrations_of(ports, port):
-            completed[argument] = ports.resolve(port)
+            completed[argument] = _resolve(ports, port)
     yield completed
     if registration and not is_custom:
         # As a singleton, so that register_core_services also reports this error.
@@ -62,11 +66,8 @@ def _check_given_once(options: Mapping[str, Any], ports: punq.Container) -> None
     problems = []
     if options.get("container") is not None:
         problems.append("pass either ports or container, not both: ports also provides services")
-    alternatives = [
-        *_ARGUMENTS.items(),
-        (IEventManager, "event_manager"),
-        (IEventManager, "broker"),
-    ]
+    alternatives = list(_ARGUMENTS.items())
+    alternatives += [(IEventManager, argument) for argument in _EVENT_MANAGER_ARGUMENTS]
     for port, argument in alternatives:
         if options.get(argument) is not None and registrations_of(ports, port):
             problems.append(
@@ -74,6 +75,45 @@ def _check_given_once(options: Mapping[str, Any], ports: punq.Container) -> None
             )
     if problems:
         raise ConfigurationError(problems)
+
+
+def _check_registered_as_ports(options: Mapping[str, Any], ports: punq.Container) -> None:
+    """Reject an adapter that has only its own class as a key, because the default would be used."""
+    for port, arguments, is_adapter in (
+        (IEventManager, _EVENT_MANAGER_ARGUMENTS, _is_event_manager),
+        (IEventSerializer, ("serializer",), _is_serializer),
+    ):
+        is_argument = any(options.get(argument) is not None for argument in arguments)
+        if is_argument or registrations_of(ports, port):
+            continue
+        if adapter := next(filter(is_adapter, registered_classes(ports)), None):
+            problem = (
+                f"ports has {adapter.__name__}, but no {port.__name__}, so the application would "
+                f"not use it: call container.register({port.__name__}, ...) with the adapter that "
+                "the application should use"
+            )
+            raise ConfigurationError([problem])
+
+
+def _is_event_manager(service: type) -> bool:
+    return hasattr(service, "publish_stored")
+
+
+def _is_serializer(service: type) -> bool:
+    # Other serializers, such as a cache's, have methods of the same names.
+    deserialize = getattr(service, "deserialize", None)
+    return inspect.isfunction(deserialize) and "event_type" in signature_of(deserialize).parameters
+
+
+def _resolve(ports: punq.Container, port: type, **arguments: object) -> object:
+    try:
+        return ports.resolve(port, **arguments)
+    except punq.MissingDependencyError as error:
+        problem = (
+            f"cannot create the {port.__name__} in ports: {error}; register what its constructor "
+            "takes in the same container"
+        )
+        raise ConfigurationError([problem]) from error
 
 
 def _event_manager_registration(ports: punq.Container) -> Registration | None:
@@ -88,7 +128,7 @@ def _event_manager_argument(ports: punq.Container, registration: Registration) -
     provider = registration.provider
     # A singleton that has been resolved may already have subscribers, so it counts as an instance.
     if registration.is_created or not _is_built_in(provider):
-        return lambda serializer: ports.resolve(IEventManager, serializer=serializer)
+        return lambda serializer: _resolve(ports, IEventManager, serializer=serializer)
     if registration.argument_names:
         problem = (
             "the application creates a built-in IEventManager itself, and would ignore the "
@@ -102,7 +142,7 @@ def _event_manager_argument(ports: punq.Container, registration: Registration) -
     config_class = broker.adapter.load(broker.adapter.config)
     if not registrations_of(ports, config_class):
         return broker
-    config = ports.resolve(config_class)
+    config = _resolve(ports, config_class)
     check_type(f"{config_class.__name__} in ports", config, config_class)
     return attrs.evolve(broker, config=config)
 

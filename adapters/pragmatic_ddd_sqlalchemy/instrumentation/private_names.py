@@ -116,6 +116,9 @@ PUNQ_NAMES = (
     "_Registration.builder",
     "_Registration.scope",
     "_Registration.args",
+    # They list the services of a container and its parents.
+    "Container.registrations._Registry__registrations.entries",
+    "Container.registrations._Registry__registrations.parent",
     # It shows whether a singleton has been resolved, by the id of its registration.
     "Container._singletons",
 )

@@ -143,24 +143,31 @@ def test_a_brokers_class_equals_its_url(engine, group):
 
 
 def test_a_brokers_class_needs_an_address_and_no_url(engine):
-    with pytest.raises(ConfigurationError, match=r"rocketmq\.name-server"):
+    with pytest.raises(ConfigurationError, match=r"rocketmq\.name-server.*ROCKETMQ_NAME_SERVER"):
         an_app(engine, event_manager=RocketMqEventManager, topic="shop")
     with pytest.raises(ConfigurationError, match="either broker or event_manager"):
         an_app(engine, event_manager=RocketMqEventManager, broker=f"rocketmq://{_ADDRESS}")
 
 
 @pytest.mark.parametrize(
-    ("configured", "argument", "expected"),
-    [(None, None, "shop"), ("own", None, "own"), ("own", "given", "given")],
+    ("setting", "configured", "argument", "expected"),
+    [
+        (None, None, None, "shop"),
+        ("set", None, None, "set"),
+        ("set", "own", None, "own"),
+        ("set", "own", "given", "given"),
+    ],
 )
 def test_a_registered_config_replaces_the_brokers_settings(
-    engine, ports, configured, argument, expected
+    engine, ports, monkeypatch, *, setting, configured, argument, expected
 ):
+    if setting is not None:
+        monkeypatch.setenv("ROCKETMQ_CONSUMER_GROUP", setting)
     config = RocketMqConfig(name_server="127.0.0.1:2", consumer_group=configured)
     ports.register(RocketMqConfig, instance=config)
     ports.register(IEventManager, RocketMqEventManager, scope=punq.Scope.singleton)
 
-    app = an_app(engine, ports=ports, group=argument, **_ROCKETMQ)
+    app = an_app(engine, ports=ports, group=argument, topic="shop")
 
     assert event_manager_of(app).config == attrs.evolve(config, consumer_group=expected)
 
@@ -218,6 +225,42 @@ def test_a_port_that_is_given_twice_is_rejected(engine, ports, port, argument):
 
     with pytest.raises(ConfigurationError, match=f"{port.__name__} is in ports, and {argument}="):
         an_app(engine, ports=ports, **{argument: object()})
+
+
+@pytest.mark.parametrize(
+    ("adapter", "port"),
+    [(RocketMqEventManager, "IEventManager"), (OrjsonEventSerializer, "IEventSerializer")],
+)
+def test_an_adapter_that_is_registered_only_under_its_own_class_is_rejected(
+    engine, ports, adapter, port
+):
+    ports.register(adapter)
+
+    with pytest.raises(ConfigurationError, match=f"has {adapter.__name__}, but no {port}"):
+        an_app(engine, ports=ports.child())
+
+
+class CacheSerializer:
+    def deserialize(self, payload):
+        return payload
+
+
+def test_adapters_for_other_purposes_may_be_registered_under_their_classes(engine, ports):
+    ports.register(CacheSerializer)
+    ports.register(RocketMqEventManager)
+
+    with an_app(engine, ports=ports, routers=[router], event_manager=InMemoryEventManager) as app:
+        app.execute(buy, 1)
+        assert app.wait_until_idle()
+
+    assert ports.resolve(Warehouse) == ["1"]
+
+
+def test_a_missing_dependency_of_an_adapter_is_a_configuration_error(engine, ports):
+    ports.register(IEventManager, QueueEventManager)
+
+    with pytest.raises(ConfigurationError, match=r"IEventManager in ports.*ITopicResolver"):
+        an_app(engine, ports=ports, topic="shop")
 
 
 def test_ports_must_be_the_only_container(engine, ports):
