@@ -85,12 +85,12 @@ class CodecInternals:
     """What the serializer needs to know about its ``ValueCodecs``.
 
     Attributes:
-        has_text_formats: Whether any class has a ``TextFormat``.
+        formatted_types: The classes that have a ``TextFormat``.
         may_shorten_built_ins: Whether a built-in type has a ``TextFormat``, which may write less
             than the value holds, for example by compressing it.
     """
 
-    has_text_formats: bool
+    formatted_types: frozenset[type]
     may_shorten_built_ins: bool
 
 
@@ -119,7 +119,8 @@ class ValueCodecs(HookConverter):
         self.scalar_types = frozenset(self._base_hooks)
         built_ins = (str, bytes, object, *ABSTRACT_CONTAINERS)
         self.internals = CodecInternals(
-            has_text_formats=bool(own), may_shorten_built_ins=not own.keys().isdisjoint(built_ins)
+            formatted_types=frozenset(own),
+            may_shorten_built_ins=not own.keys().isdisjoint(built_ins),
         )
         self._hooks = dict(self._base_hooks)
         self._lock = threading.RLock()

@@ -116,12 +116,14 @@ class Registration:
         provider: The instance, class or function.
         is_singleton: Whether every resolution returns the same object.
         is_created: Whether it is a singleton that has been resolved.
+        is_core_default: Whether ``register_core_services`` has made it.
         argument_names: The names of the arguments that were registered with it.
     """
 
     provider: object
     is_singleton: bool
     is_created: bool
+    is_core_default: bool
     argument_names: tuple[str, ...]
 
 
@@ -136,6 +138,7 @@ def registrations_of(container: punq.Container, service: type) -> list[Registrat
             provider=entry.builder() if is_instance else entry.builder,
             is_singleton=entry.scope is punq.Scope.singleton,
             is_created=id(entry) in container._singletons,  # noqa: SLF001
+            is_core_default=getattr(entry.builder, "__func__", None) is _Once.get,
             argument_names=tuple(entry.args),
         )
         found.append(registration)

@@ -87,15 +87,15 @@ def _unshared_serializer(messaging: Messaging) -> str | None:
         return None
     if type(manager_serializer) not in (OrjsonEventSerializer, type(used)):
         return f"the serializer {type(manager_serializer).__qualname__}"
-    is_default = type(used) is OrjsonEventSerializer and not _has_own_codecs(used)
-    if is_default and _has_own_codecs(manager_serializer):
-        return "the serializer with your own codecs"
-    return None
-
-
-def _has_own_codecs(serializer: object) -> bool:
-    codecs = cast("OrjsonEventSerializer", serializer).registry.codecs
-    return type(codecs) is not ValueCodecs or codecs.internals.has_text_formats
+    if type(manager_serializer) is not OrjsonEventSerializer:
+        return None
+    if type(used) is not OrjsonEventSerializer:  # it may wrap the event manager's
+        return None
+    codecs = manager_serializer.registry.codecs
+    used_codecs = used.registry.codecs
+    has_other_class = type(codecs) not in (ValueCodecs, type(used_codecs))
+    has_more_formats = codecs.internals.formatted_types - used_codecs.internals.formatted_types
+    return "the serializer with your own codecs" if has_other_class or has_more_formats else None
 
 
 def _ports_of(wiring: Wiring, roles: Collection[str]) -> Iterator[tuple[type, str, object]]:

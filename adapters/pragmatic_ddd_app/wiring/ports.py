@@ -1,14 +1,17 @@
 """Turns the ports in a punq container into the arguments of ``Application.service``."""
 
 import contextlib
+import functools
 import inspect
 from collections.abc import Iterator, Mapping
-from typing import Any, NoReturn
+from typing import Any, NoReturn, TypeAlias
 
 import attrs
 import punq
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.inputs.arguments import check_type
+from pragmatic_ddd.application.outbox import EagerPoolConfig, EventEncoding, OutboxRelayConfig
 from pragmatic_ddd.domain.annotations import signature_of
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports import (
@@ -20,9 +23,14 @@ from pragmatic_ddd.ports import (
     ITopicResolver,
 )
 from pragmatic_ddd_app.service_scope import ReservedPortError
-from pragmatic_ddd_app.wiring.brokers import broker_class_of
+from pragmatic_ddd_app.wiring.brokers import broker_class_of, is_broker_config
 from pragmatic_ddd_local import InMemoryEventManager
+from pragmatic_ddd_orjson import EventTypeRegistry
 from pragmatic_ddd_punq.core_services import Registration, registered_classes, registrations_of
+
+_misuse = MisuseLog(__name__)
+
+_Options: TypeAlias = Mapping[str, Any]  # the constructor checks the type of each
 
 _ARGUMENTS: dict[type, str] = {
     IEventSerializer: "serializer",
@@ -32,12 +40,16 @@ _ARGUMENTS: dict[type, str] = {
     ITopicResolver: "topic",
 }
 _EVENT_MANAGER_ARGUMENTS = ("event_manager", "broker")
+# What a hand-wired root may register, and what takes its place in an application.
+_HAND_WIRED_PARTS: dict[type, str] = {
+    EventEncoding: "register an IEventSerializer, and pass headers=",
+    OutboxRelayConfig: "use the outbox.* settings",
+    EagerPoolConfig: "use the outbox.eager.* settings",
+}
 
 
 @contextlib.contextmanager
-def options_with_ports(
-    options: Mapping[str, Any], ports: punq.Container
-) -> Iterator[dict[str, Any]]:
+def options_with_ports(options: _Options, ports: punq.Container) -> Iterator[_Options]:
     """Yield the options, with an argument for each port that the container has.
 
     If the block has created an application with a built-in event manager, the container no longer
@@ -46,30 +58,31 @@ def options_with_ports(
     check_type("ports", ports, punq.Container)
     _check_given_once(options, ports)
     _check_registered_as_ports(options, ports)
-    completed = {**options, "container": ports}
-    if registration := _event_manager_registration(ports):
-        completed["event_manager"] = _event_manager_argument(ports, registration)
-    event_manager = completed.get("event_manager")
+    event_manager = options.get("event_manager")
+    if registration := _registration(ports, IEventManager):
+        event_manager = _event_manager_argument(ports, registration)
     is_custom = event_manager is not None and not _is_built_in(event_manager)
+    completed = {**options, "container": ports, "event_manager": _configured(ports, event_manager)}
     for port, argument in _ARGUMENTS.items():
         if port is ITopicResolver and is_custom:
             continue  # the program or punq passes it to that event manager
-        if registrations_of(ports, port):
+        if _registration(ports, port):
             completed[argument] = _resolve(ports, port)
+    _warn_of_unused_parts(completed, ports)
     yield completed
     if registration and not is_custom:
         # As a singleton, so that register_core_services also reports this error.
         ports.register(IEventManager, factory=_reject_resolution, scope=punq.Scope.singleton)
 
 
-def _check_given_once(options: Mapping[str, Any], ports: punq.Container) -> None:
+def _check_given_once(options: _Options, ports: punq.Container) -> None:
     problems = []
     if options.get("container") is not None:
         problems.append("pass either ports or container, not both: ports also provides services")
     alternatives = list(_ARGUMENTS.items())
     alternatives += [(IEventManager, argument) for argument in _EVENT_MANAGER_ARGUMENTS]
     for port, argument in alternatives:
-        if options.get(argument) is not None and registrations_of(ports, port):
+        if options.get(argument) is not None and _registration(ports, port):
             problems.append(
                 f"{port.__name__} is in ports, and {argument}= is given too: remove one"
             )
@@ -77,14 +90,14 @@ def _check_given_once(options: Mapping[str, Any], ports: punq.Container) -> None
         raise ConfigurationError(problems)
 
 
-def _check_registered_as_ports(options: Mapping[str, Any], ports: punq.Container) -> None:
+def _check_registered_as_ports(options: _Options, ports: punq.Container) -> None:
     """Reject an adapter that has only its own class as a key, because the default would be used."""
     for port, arguments, is_adapter in (
         (IEventManager, _EVENT_MANAGER_ARGUMENTS, _is_event_manager),
         (IEventSerializer, ("serializer",), _is_serializer),
     ):
         is_argument = any(options.get(argument) is not None for argument in arguments)
-        if is_argument or registrations_of(ports, port):
+        if is_argument or _registration(ports, port):
             continue
         if adapter := next(filter(is_adapter, registered_classes(ports)), None):
             problem = (
@@ -95,14 +108,71 @@ def _check_registered_as_ports(options: Mapping[str, Any], ports: punq.Container
             raise ConfigurationError([problem])
 
 
-def _is_event_manager(service: type) -> bool:
-    return hasattr(service, "publish_stored")
+def _warn_of_unused_parts(completed: _Options, ports: punq.Container) -> None:
+    fixes = dict(_HAND_WIRED_PARTS)
+    if completed.get("serializer") is None:
+        fixes[EventTypeRegistry] = "also register OrjsonEventSerializer as IEventSerializer"
+    if completed["event_manager"] is None:
+        for config_class in filter(is_broker_config, registered_classes(ports)):
+            fixes[config_class] = "register that broker's class as IEventManager, without broker="
+    for part, fix in fixes.items():
+        if _registration(ports, part):
+            _misuse.always("ignored-port").warn(
+                "the application does not use the %s in ports: %s", part.__name__, fix
+            )
 
 
-def _is_serializer(service: type) -> bool:
-    # Other serializers, such as a cache's, have methods of the same names.
-    deserialize = getattr(service, "deserialize", None)
-    return inspect.isfunction(deserialize) and "event_type" in signature_of(deserialize).parameters
+def _event_manager_argument(ports: punq.Container, registration: Registration) -> object:
+    """Return a built-in class, or else a function that returns the container's event manager."""
+    # A singleton that has been resolved may already have subscribers, so it counts as an instance.
+    if registration.is_created or not _is_built_in(registration.provider):
+        return functools.partial(_custom_event_manager, ports, registration)
+    if registration.argument_names:
+        problem = (
+            "the application creates a built-in IEventManager itself, and would ignore the "
+            f"arguments of its registration ({', '.join(registration.argument_names)}): remove "
+            "them, and use the settings, or register the broker's config object and other ports"
+        )
+        raise ConfigurationError([problem])
+    return registration.provider
+
+
+def _custom_event_manager(
+    ports: punq.Container, registration: Registration, serializer: IEventSerializer
+) -> object:
+    if registrations_of(ports, IEventManager)[-1].provider is not registration.provider:
+        problem = (
+            "IEventManager was registered again after Application.service, so this start would "
+            "use another event manager: give each event manager its own container"
+        )
+        raise ConfigurationError([problem])
+    scope = ports.child()
+    scope.register(IEventSerializer, factory=lambda: serializer)
+    # punq injects nothing into a function, and would pass a keyword to a class's dependencies too.
+    if isinstance(registration.provider, type) or "serializer" in registration.argument_names:
+        return _resolve(scope, IEventManager)
+    return _resolve(scope, IEventManager, serializer=serializer)
+
+
+def _configured(ports: punq.Container, event_manager: object) -> object:
+    """Add the registered config object to a broker's class. Return anything else unchanged."""
+    broker = broker_class_of(event_manager)
+    if broker is None:
+        return event_manager
+    config_class = broker.adapter.load(broker.adapter.config)
+    if not _registration(ports, config_class):
+        return broker
+    config = _resolve(ports, config_class)
+    check_type(f"{config_class.__name__} in ports", config, config_class)
+    return attrs.evolve(broker, config=config)
+
+
+def _registration(ports: punq.Container, service: type) -> Registration | None:
+    """Return the program's last registration, and none that the library has made."""
+    for registration in reversed(registrations_of(ports, service)):
+        if registration.provider is not _reject_resolution and not registration.is_core_default:
+            return registration
+    return None
 
 
 def _resolve(ports: punq.Container, port: type, **arguments: object) -> object:
@@ -116,39 +186,18 @@ def _resolve(ports: punq.Container, port: type, **arguments: object) -> object:
         raise ConfigurationError([problem]) from error
 
 
-def _event_manager_registration(ports: punq.Container) -> Registration | None:
-    """Return the program's last registration, also if an earlier application has reserved it."""
-    for registration in reversed(registrations_of(ports, IEventManager)):
-        if registration.provider is not _reject_resolution:
-            return registration
-    return None
-
-
-def _event_manager_argument(ports: punq.Container, registration: Registration) -> object:
-    provider = registration.provider
-    # A singleton that has been resolved may already have subscribers, so it counts as an instance.
-    if registration.is_created or not _is_built_in(provider):
-        return lambda serializer: _resolve(ports, IEventManager, serializer=serializer)
-    if registration.argument_names:
-        problem = (
-            "the application creates a built-in IEventManager itself, and would ignore the "
-            f"arguments of its registration ({', '.join(registration.argument_names)}): remove "
-            "them, and use the settings, or register the broker's config object and other ports"
-        )
-        raise ConfigurationError([problem])
-    broker = broker_class_of(provider)
-    if broker is None:
-        return provider
-    config_class = broker.adapter.load(broker.adapter.config)
-    if not registrations_of(ports, config_class):
-        return broker
-    config = _resolve(ports, config_class)
-    check_type(f"{config_class.__name__} in ports", config, config_class)
-    return attrs.evolve(broker, config=config)
-
-
 def _is_built_in(event_manager: object) -> bool:
     return event_manager is InMemoryEventManager or broker_class_of(event_manager) is not None
+
+
+def _is_event_manager(service: type) -> bool:
+    return hasattr(service, "publish_stored")
+
+
+def _is_serializer(service: type) -> bool:
+    # Other serializers, such as a cache's, have methods of the same names.
+    deserialize = getattr(service, "deserialize", None)
+    return inspect.isfunction(deserialize) and "event_type" in signature_of(deserialize).parameters
 
 
 def _reject_resolution() -> NoReturn:

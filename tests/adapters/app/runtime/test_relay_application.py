@@ -1,5 +1,7 @@
 """``relay_application()`` does not disturb an application that is running."""
 
+import contextlib
+
 import pytest
 
 from pragmatic_ddd_local import InMemoryEventManager
@@ -22,11 +24,26 @@ def test_commits_still_reach_the_running_senders(engine, caplog):
 
     with app:
         assert app.wait_until_idle()
-        app.relay_application()
+        second = app.relay_application()
+        with contextlib.ExitStack() as stack:
+            for part in second.lifecycles:
+                part.start()
+                stack.callback(part.shutdown)
+            second.relay.run_once()
         for order_id in (1, 2):  # the relay's first round could find the first one
             with app.session() as session, session.begin():
                 session.add(Order(id=order_id).pay(5))
             eventually(lambda expected=order_id: len(handled) == expected)
+
+    assert warning_codes(caplog) == []
+
+
+def test_a_commit_in_the_relays_process_does_not_report_a_missing_start(engine, caplog):
+    app = an_app(engine)
+    app.relay_application()
+
+    with app.session() as session, session.begin():
+        session.add(Order(id=1).pay(5))
 
     assert warning_codes(caplog) == []
 

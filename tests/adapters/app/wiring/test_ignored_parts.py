@@ -1,6 +1,7 @@
 """An application reports the ports and broker settings that it ignores, and no others."""
 
 from decimal import Decimal
+from pathlib import Path
 
 import punq
 import pytest
@@ -128,12 +129,23 @@ def of_another_class():
     return OwnSerializer(EventTypeRegistry(Paid, Shipped))
 
 
-def with_own_codecs():
-    codecs = ValueCodecs(text_formats={Decimal: TextFormat(write=str, read=Decimal)})
+class OwnCodecs(ValueCodecs):
+    pass
+
+
+def with_own_codecs(formatted=Decimal):
+    codecs = ValueCodecs(text_formats={formatted: TextFormat(write=str, read=formatted)})
     return OrjsonEventSerializer(EventTypeRegistry(Paid, Shipped, codecs=codecs))
 
 
-@pytest.mark.parametrize("roles", [[], "write,relay,consume"])
+def with_other_codecs():
+    return with_own_codecs(Path)
+
+
+def with_a_subclass_of_the_codecs():
+    return OrjsonEventSerializer(EventTypeRegistry(Paid, Shipped, codecs=OwnCodecs()))
+
+
 @pytest.mark.parametrize(
     ("for_manager", "for_application", "is_reported"),
     [
@@ -142,18 +154,20 @@ def with_own_codecs():
         (of_another_class, of_another_class, False),
         (with_own_codecs, None, True),
         (with_own_codecs, with_own_codecs, False),
+        (with_own_codecs, with_other_codecs, True),
+        (with_a_subclass_of_the_codecs, None, True),
         (a_serializer, None, False),
     ],
 )
 def test_a_serializer_that_only_the_event_manager_has_is_reported(
-    engine, caplog, *, for_manager, for_application, is_reported, roles
+    engine, caplog, *, for_manager, for_application, is_reported
 ):
     app = an_app(
         engine,
         event_manager=InMemoryEventManager(for_manager()),
         serializer=for_application and for_application(),
         durable=False,
-        roles=roles,
+        roles=[],  # a process that only writes is the one that encodes
     )
 
     start_and_stop(app)

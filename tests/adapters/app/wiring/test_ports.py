@@ -9,6 +9,7 @@ import pytest
 from examples.broker_adapter import QueueEventManager
 from pragmatic_ddd import IUnitOfWork
 from pragmatic_ddd.application.configuration import MappingConfigurationSource
+from pragmatic_ddd.application.outbox import OutboxRelay, OutboxRelayConfig
 from pragmatic_ddd.errors import ConfigurationError, SubscriptionError
 from pragmatic_ddd.ports import (
     IConfigurationSource,
@@ -21,6 +22,7 @@ from pragmatic_ddd.ports import (
 from pragmatic_ddd_app import Router
 from pragmatic_ddd_local import CountingMetrics, InMemoryEventManager
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
+from pragmatic_ddd_punq import register_core_services
 from pragmatic_ddd_pytest import OutboxTester
 from pragmatic_ddd_rocketmq import RocketMqConfig, RocketMqEventManager
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, make_sqlite_safe, outbox_table
@@ -132,6 +134,25 @@ def test_an_in_memory_manager_that_durable_subscribers_would_bypass_is_rejected(
         an_app(engine, ports=ports)
 
 
+def test_a_subclass_is_not_a_built_in_class_even_with_the_same_name(engine):
+    subclass = type("RocketMqEventManager", (RocketMqEventManager,), {"__module__": __name__})
+
+    with pytest.raises(ConfigurationError, match="does not support durable subscribers"):
+        an_app(engine, event_manager=OwnInMemory)
+    with pytest.raises(TypeError, match="pass lambda serializer: RocketMqEventManager"):
+        an_app(engine, event_manager=subclass, **_ROCKETMQ)
+
+
+def test_the_last_registration_selects_the_event_manager(engine, ports):
+    ports.register(IEventManager, InMemoryEventManager)
+    in_memory = an_app(engine, ports=ports, **_ROCKETMQ)
+    ports.register(IEventManager, RocketMqEventManager)
+    on_rocketmq = an_app(engine, ports=ports, **_ROCKETMQ)
+
+    assert in_memory.dead_letters is None
+    assert event_manager_of(on_rocketmq).config.name_server == _ADDRESS
+
+
 @pytest.mark.parametrize("group", [None, "warehouse"])
 def test_a_brokers_class_equals_its_url(engine, group):
     by_url = an_app(engine, broker=f"rocketmq://{_ADDRESS}", topic="shop", group=group)
@@ -170,6 +191,48 @@ def test_a_registered_config_replaces_the_brokers_settings(
     app = an_app(engine, ports=ports, group=argument, topic="shop")
 
     assert event_manager_of(app).config == attrs.evolve(config, consumer_group=expected)
+
+
+def test_a_registered_config_also_applies_to_a_class_in_the_argument(engine, ports):
+    ports.register(RocketMqConfig, instance=RocketMqConfig(name_server="127.0.0.1:2"))
+
+    app = an_app(engine, ports=ports, event_manager=RocketMqEventManager, **_ROCKETMQ)
+
+    assert event_manager_of(app).config.name_server == "127.0.0.1:2"
+
+
+def test_a_registered_config_must_have_the_brokers_class(engine, ports):
+    ports.register(RocketMqConfig, instance={"name_server": _ADDRESS})
+
+    with pytest.raises(TypeError, match="RocketMqConfig in ports"):
+        an_app(engine, ports=ports, event_manager=RocketMqEventManager, topic="shop")
+
+
+@pytest.mark.parametrize(
+    "part",
+    [OutboxRelayConfig(), EventTypeRegistry(Paid), RocketMqConfig(name_server=_ADDRESS)],
+    ids=lambda part: type(part).__name__,
+)
+def test_a_part_that_the_application_does_not_use_is_reported(engine, ports, caplog, part):
+    an_app(engine, ports=ports.register(type(part), instance=part))
+
+    assert warning_codes(caplog) == ["ignored-port"]
+    assert type(part).__name__ in caplog.text
+
+
+def test_the_defaults_of_the_core_services_are_not_ports(engine, ports, caplog):
+    make_sqlite_safe(engine)
+    ports.register(
+        IOutboxStore, instance=SqlAlchemyOutboxStore(engine, outbox_table(Base.metadata))
+    )
+    ports.register(IEventManager, InMemoryEventManager)
+    register_core_services(ports)
+
+    an_app(engine, ports=ports, metrics=CountingMetrics())
+
+    assert warning_codes(caplog) == []
+    with pytest.raises(ConfigurationError, match="Router"):
+        ports.resolve(OutboxRelay)
 
 
 def test_arguments_of_a_built_in_class_are_not_ignored(engine, ports):
@@ -322,6 +385,31 @@ def test_punq_creates_an_own_adapter_for_each_start(engine, ports, caplog):
 
     assert ports.resolve(Warehouse) == ["1", "2"]
     assert warning_codes(caplog) == []
+
+
+@pytest.mark.parametrize(
+    "provider", [QueueEventManager, lambda serializer: QueueEventManager(serializer, only("shop"))]
+)
+@pytest.mark.parametrize("own_serializer", [None, a_serializer()], ids=["default", "registered"])
+def test_an_own_adapter_gets_the_applications_serializer_unless_it_has_one(
+    engine, ports, provider, own_serializer
+):
+    arguments = {} if own_serializer is None else {"serializer": own_serializer}
+    ports.register(ITopicResolver, instance=only("shop"))
+    ports.register(IEventManager, provider, **arguments)
+
+    app = an_app(engine, ports=ports)
+
+    assert event_manager_of(app).serializer is (own_serializer or app.outbox.encoding.serializer)
+
+
+def test_a_later_registration_cannot_redirect_the_events_of_an_own_adapter(engine, ports):
+    ports.register(ITopicResolver, instance=only("shop"))
+    app = an_app(engine, ports=ports.register(IEventManager, QueueEventManager), durable=False)
+    ports.register(IEventManager, InMemoryEventManager)
+
+    with pytest.raises(ConfigurationError, match="registered again"):
+        app.start()
 
 
 def test_the_tester_overrides_a_service_of_the_ports(engine, ports):
