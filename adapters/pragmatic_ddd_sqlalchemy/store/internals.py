@@ -30,6 +30,7 @@ from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
 from pragmatic_ddd_sqlalchemy.connections.suspension import begin_with_idle_limit
 from pragmatic_ddd_sqlalchemy.connections.timeouts import interruptible
 from pragmatic_ddd_sqlalchemy.rows import (
+    as_json,
     check_within_horizon,
 )
 from pragmatic_ddd_sqlalchemy.schema import validate_tables
@@ -178,6 +179,14 @@ class StoreInternals:
             return []
         self._store.check_may_send()
         return self.claimer.claim_single(stored, lease.total_seconds())
+
+    def has_sendable(self, ids: Sequence[int]) -> bool:
+        """See ``IStoreInternals``. A lagging replica could miss the rows."""
+        statement = self.dialect.statements.find_sendable
+        parameters = {"batch": as_json(list(ids))}
+        return self.transactions.read_latest(
+            lambda connection: statement.execute(connection, parameters).first() is not None
+        )
 
     def latest_topics(self, broker: str) -> set[str]:
         """See ``SendContext.latest_topics``. On a lagging replica, a used topic could look new."""

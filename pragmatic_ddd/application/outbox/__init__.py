@@ -21,7 +21,7 @@ must *claim* a row before it sends it:
     eager/                       sends messages right after their commit
         publisher                the steps from the commit to the recorded result
         queue, lanes             the bounded in-memory queue, with one lane per aggregate
-        handover                 waits for the commits that were passed to the relay
+        handover                 waits for its rows that the relay of the same process sends
     relay/                       sends the remaining messages, in rounds
         loop                     the steps of a round, and the relay's threads
         batches                  the steps claim, send and record

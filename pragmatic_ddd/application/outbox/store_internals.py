@@ -6,7 +6,7 @@ These members are on ``store.internals``, so that they do not become public. The
 
 import datetime as dt
 from abc import abstractmethod
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from typing import Protocol
 
 from pragmatic_ddd.application.inputs.arguments import offers
@@ -24,6 +24,10 @@ class IStoreInternals(Protocol):
         self, stored: StoredMessage, *, lease: dt.timedelta
     ) -> list[ClaimedMessage] | None:
         """Claim one row without reading it, or return ``None`` if the caller must use ``claim``."""
+
+    @abstractmethod
+    def has_sendable(self, ids: Sequence[int]) -> bool:
+        """Return whether one of these rows is its aggregate's oldest unsent, and has not failed."""
 
     @abstractmethod
     def latest_topics(self, broker: str) -> Collection[str]:

@@ -128,6 +128,8 @@ class Statements(Generic[T]):
             ``LockedRow``. Rows with the token ``confirmed`` count as SENT.
         lock_ids: Selects rows by id that are unclaimed and have never failed.
         unclaimed: Selects the same ids, including locked rows.
+        find_sendable: Selects one of the given ids whose row is the oldest unsent row of its
+            aggregate, and has never failed. It may be claimed.
         lock_stragglers: Selects up to ``limit`` unclaimed rows that are due later than a newer row
             of their aggregate, with the ``due_at`` of that newer row.
         move_due: Sets ``due_at``.
@@ -167,6 +169,7 @@ class Statements(Generic[T]):
     lock_due: T
     lock_ids: T
     unclaimed: T
+    find_sendable: T
     lock_stragglers: T
     move_due: T
     lock_due_again: T

@@ -114,6 +114,15 @@ WHERE {waits}
 FOR UPDATE {of_o} SKIP LOCKED
 """,
     unclaimed="SELECT o.id FROM {ids} {by_id} WHERE {waits}",
+    find_sendable="""
+SELECT o.id FROM {ids} {by_id}
+WHERE o.status IN ('PENDING', 'PROCESSING') AND o.failures = 0 AND o.id = (
+    SELECT p.id FROM {outbox} AS p FORCE INDEX ({unsent})
+    WHERE p.unsent = 1 AND p.aggregate_type = o.aggregate_type AND p.aggregate_id = o.aggregate_id
+    {oldest_p}
+)
+LIMIT 1
+""",
     lock_stragglers="""
 SELECT o.id, a.due_at
 FROM {aggregates} STRAIGHT_JOIN {outbox} AS o FORCE INDEX ({unsent}) ON o.unsent = 1

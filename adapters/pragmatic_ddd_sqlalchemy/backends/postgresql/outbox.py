@@ -106,6 +106,13 @@ ORDER BY o.id
 FOR UPDATE OF o SKIP LOCKED
 """,
     unclaimed="SELECT o.id FROM {outbox} AS o WHERE o.id IN ({ids}) AND {still_waits}",
+    find_sendable="""
+SELECT b.id FROM {outbox} AS b
+WHERE b.id IN ({ids})
+    AND CASE WHEN b.status IN ('PENDING', 'PROCESSING') AND b.failures = 0
+    THEN b.id = (SELECT o.id FROM {unsent_of_b} {in_index_order} LIMIT 1) ELSE false END
+LIMIT 1
+""",
     lock_stragglers="""
 SELECT o.id, b.due_at
 FROM json_to_recordset(CAST(:aggregates AS json))

@@ -85,6 +85,17 @@ FROM {outbox} AS o WHERE o.id IN ({ids}) AND {waits}
 ORDER BY o.id
 """,
     unclaimed="SELECT o.id FROM {outbox} AS o WHERE o.id IN ({ids}) AND {waits}",
+    find_sendable="""
+SELECT o.id FROM {outbox} AS o
+WHERE o.id IN ({ids})
+    AND CASE WHEN o.status IN ('PENDING', 'PROCESSING') AND o.failures = 0 THEN o.id = (
+        SELECT p.id FROM {outbox} AS p
+        WHERE p.aggregate_type = o.aggregate_type AND p.aggregate_id = o.aggregate_id
+            AND p.status NOT IN ('SENT', 'SKIPPED')
+        ORDER BY p.id LIMIT 1
+    ) END
+LIMIT 1
+""",
     lock_stragglers="""
 SELECT o.id, a.due_at
 FROM (

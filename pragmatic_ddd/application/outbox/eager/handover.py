@@ -1,60 +1,94 @@
-"""Lets the eager publisher wait for the commits that it has passed to the relay of its process."""
+"""Lets the eager publisher wait for its rows that the relay of the same process sends."""
 
 import datetime as dt
-import math
+import logging
+import threading
 import time
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Sequence
 
 import attrs
 
-from pragmatic_ddd.application.outbox.relay_progress import RelayProgress
+from pragmatic_ddd.application.background.threads import start_thread
+
+_logger = logging.getLogger(__name__)
+
+_POLL_SECONDS = 0.02
+_ROWS_PER_QUERY = 500
 
 
 @attrs.define(kw_only=True, eq=False)
 class RelayHandover:
     """A script that exits after its commits expects them to be sent, whichever path they took.
 
-    It has no lock, because a signal handler may wait.
+    The relay can take any row that was inserted unclaimed: one of a large commit or a burst, one
+    that did not fit the queue, or one that a lane was about to claim. Thread-safe.
 
     Attributes:
-        relay: The relay's progress.
+        has_sendable: See ``IStoreInternals.has_sendable``.
+        can_relay_send: Returns false if waiting for the relay is pointless.
         wake_relay: Starts a round. Never raises.
-        grace: How long after a handover a wait includes the relay.
+        grace: How long a row is remembered at least.
     """
 
-    relay: RelayProgress
+    has_sendable: Callable[[Sequence[int]], bool]
+    can_relay_send: Callable[[], bool]
     wake_relay: Callable[[], None]
     grace: dt.timedelta
-    _handed_over_at: float = attrs.field(default=-math.inf, init=False)
-    # When lanes last held rows that may block the relay, or that it may have to send for them.
-    _overlapped_at: float = attrs.field(default=-math.inf, init=False)
+    # The monotonic time and the row ids of each commit, the oldest first.
+    _commits: deque[tuple[float, Sequence[int]]] = attrs.field(factory=deque, init=False)
+    # Reentrant, because a signal handler may commit.
+    _lock: threading.RLock = attrs.field(factory=threading.RLock, init=False)
 
-    def record_handover(self, *, has_lanes: bool) -> None:
-        """Record that a commit was left to the relay. Wake the relay afterwards."""
-        now = time.monotonic()
-        if has_lanes:
-            self._overlapped_at = now
-        self._handed_over_at = now
-
-    def record_burst(self) -> None:
-        """Let the relay try blocked rows as often, and for as long, as a lane would have."""
-        self.relay.polls_until = time.monotonic() + self.grace.total_seconds()
-
-    def record_unclaimed_rows(self) -> None:
-        """Record that queued rows need a claim, which fails while the relay has earlier ones."""
-        if self._is_recent(self._handed_over_at):
-            self._overlapped_at = time.monotonic()
+    def remember(self, unclaimed_ids: Sequence[int]) -> None:
+        """Record the rows that a commit has inserted unclaimed."""
+        with self._lock:
+            now = time.monotonic()
+            self._commits.append((now, unclaimed_ids))
+            forget_before = now - self.grace.total_seconds()
+            while self._commits[0][0] < forget_before:
+                self._commits.popleft()
 
     def wait_until_sent(self, deadline: float) -> bool:
-        """Wait for the relay, once the lanes have ended. Return ``False`` if it did not finish."""
-        if not self._is_recent(self._handed_over_at):
-            return True
-        if not self._is_recent(self._overlapped_at):
-            return self.relay.wait_until_drained(self._handed_over_at, deadline)
-        # Only a new round can find the rows that the lanes have blocked or dropped.
-        now = time.monotonic()
-        self.wake_relay()
-        return self.relay.wait_until_drained(now, deadline)
+        """Wait until each row so far is sent or blocked. Return ``False`` if that did not happen.
 
-    def _is_recent(self, moment: float) -> bool:
-        return time.monotonic() - moment < self.grace.total_seconds()
+        Call it once the lanes have ended, because their rows would count as blocking.
+        """
+        # A copy needs no lock, which a signal handler might wait for in vain.
+        row_ids = sorted(row_id for _, ids in self._commits.copy() for row_id in ids)
+        if not row_ids:
+            return True
+        is_sent = threading.Event()
+
+        def wait() -> None:
+            if self._wait_for_all(row_ids, deadline):
+                is_sent.set()
+
+        try:
+            # In a thread, so that a query that hangs cannot outlast the deadline.
+            thread = start_thread("outbox-handover", wait)
+        except RuntimeError:  # Python 3.12 starts no thread during its exit
+            wait()
+        else:
+            thread.join(max(0.0, deadline - time.monotonic()))
+        return is_sent.is_set()
+
+    def _wait_for_all(self, row_ids: Sequence[int], deadline: float) -> bool:
+        try:
+            # The oldest first, so that a row of an earlier query blocks only if it is stuck.
+            return all(
+                self._wait_for(row_ids[start : start + _ROWS_PER_QUERY], deadline)
+                for start in range(0, len(row_ids), _ROWS_PER_QUERY)
+            )
+        except Exception as error:  # noqa: BLE001  # the thread's outermost frame
+            # The relay reports an outage, and the rows stay in the outbox.
+            _logger.debug("cannot check for rows that the relay has yet to send: %r", error)
+            return False
+
+    def _wait_for(self, row_ids: Sequence[int], deadline: float) -> bool:
+        while self.has_sendable(row_ids):
+            if time.monotonic() > deadline or not self.can_relay_send():
+                return False
+            self.wake_relay()  # its last round may have found these rows blocked
+            time.sleep(_POLL_SECONDS)
+        return True

@@ -18,6 +18,7 @@ If a step fails or the process crashes, the rows are still in the outbox, and a 
 
 In an ``Application``, the relay of the same process also takes large commits and bursts, because
 it sends in batches; see ``_is_for_relay``. The claims keep each aggregate's order on both paths.
+A shutdown sends the lanes, and then waits until that relay has sent this process's other rows.
 """
 
 import datetime as dt
@@ -159,6 +160,8 @@ class EagerOutboxPublisher:
     _worker_count: int = attrs.field(init=False)  # without those that were replaced
     _is_held: bool = attrs.field(default=False, init=False)
     # Set if the relay of this process takes large commits and bursts.
+    _batching_relay: RelayProgress | None = attrs.field(default=None, init=False, repr=False)
+    # Set if this process has a relay.
     _handover: RelayHandover | None = attrs.field(default=None, init=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
@@ -180,9 +183,7 @@ class EagerOutboxPublisher:
         )
         relay = self._collaborators.relay_progress
         if relay is not None and self._is_relay_as_fast():
-            self._handover = RelayHandover(
-                relay=relay, wake_relay=self._wake_relay, grace=self.config.grace
-            )
+            self._batching_relay = relay
         self._reset()
         reset_in_child(self._reset)
 
@@ -225,15 +226,17 @@ class EagerOutboxPublisher:
             if token is not None:
                 self._queue.unreserve(token)
             return
+        if self._handover is not None:
+            unclaimed_ids = [message.id for message in stored if message.claim is None]
+            if unclaimed_ids:
+                self._handover.remember(unclaimed_ids)
         if token is None and self.health.is_away:  # a broker outage
             self._leave_to_relay(len(stored))
             return
-        handover = self._handover
-        if handover is not None and token is None and self._is_for_relay(len(stored)):
-            self._hand_over(stored, handover)
+        relay = self._batching_relay
+        if relay is not None and token is None and self._is_for_relay(len(stored)):
+            self._hand_over(stored, relay)
             return
-        if handover is not None and any(message.claim is None for message in stored):
-            handover.record_unclaimed_rows()
         is_large = len(stored) >= self._collaborators.large_commit_size
         give_up_at = self._end_of_grace()
         if self._queue.put(stored, token=token, give_up_at=give_up_at, is_large_commit=is_large):
@@ -251,6 +254,8 @@ class EagerOutboxPublisher:
 
     def shutdown(self) -> bool:
         """Send queued messages for up to ``pool.shutdown_timeout``, release the rest and stop.
+
+        A message behind a retry, a dead letter or another process's row stays for the relay.
 
         The publisher accepts no reservations or messages afterwards. A second call only waits for
         work that the first left unfinished. Safe to call from a signal handler.
@@ -294,8 +299,23 @@ class EagerOutboxPublisher:
         self._starting = threading.Lock()
         self._threads = []
         self._worker_count = 0
-        if self._handover is not None:
-            self._handover = attrs.evolve(self._handover)  # a forked child has handed over nothing
+        self._handover = self._new_handover()
+
+    def _new_handover(self) -> RelayHandover | None:
+        relay = self._collaborators.relay_progress
+        internals = internals_of(self._limited_store)
+        if relay is None or internals is None:
+            return None
+        return RelayHandover(
+            has_sendable=internals.has_sendable,
+            can_relay_send=lambda: self._can_relay_send(relay),
+            wake_relay=self._wake_relay,
+            grace=self.config.grace,
+        )
+
+    def _can_relay_send(self, relay: RelayProgress) -> bool:
+        is_refused = self._gate is not None and self._gate.refusal is not None
+        return not (relay.is_stopping or self.health.is_away or is_refused or self._is_held)
 
     def _is_relay_as_fast(self) -> bool:
         """With a custom event manager, the relay may send one message at a time."""
@@ -307,7 +327,7 @@ class EagerOutboxPublisher:
 
     def _is_for_relay(self, count: int) -> bool:
         """Return whether a commit is large, or joins a burst that the relay can send sooner."""
-        if self._handover is None:
+        if self._batching_relay is None:
             return False
         large_commit_size = self._collaborators.large_commit_size
         if count >= large_commit_size:
@@ -317,16 +337,15 @@ class EagerOutboxPublisher:
             self._collaborators.has_priority
             and self._queue.lane_count > self.pool.workers
             and self._queue.has_ready_messages(large_commit_size)
-            and self._handover.relay.is_keeping_up()
+            and self._batching_relay.is_keeping_up()
         )
 
-    def _hand_over(self, stored: Sequence[StoredMessage], handover: RelayHandover) -> None:
+    def _hand_over(self, stored: Sequence[StoredMessage], relay: RelayProgress) -> None:
         self._queue.leave_behind(stored)
-        handover.record_handover(has_lanes=self._queue.lane_count > 0)
         if len(stored) >= self._collaborators.large_commit_size:
             self._wake_relay()  # not counted, because the metric would report an overload
         else:
-            handover.record_burst()
+            relay.record_burst(self.config.grace)
             self._leave_to_relay(len(stored))
 
     def _leave_unqueued(self, stored: Sequence[StoredMessage]) -> None:
@@ -623,22 +642,27 @@ class Coordinator:
 
     def _claim(self) -> None:
         """Try to claim the waiting lanes, and leave those past their grace period to the relay."""
+        is_last_try = self.queue.is_closing
         due = self.queue.due_claims(self.config.batch_size)
         if not due:
             return
-        cannot_send = self.queue.is_closing or self.health.probe_in > _ZERO
-        abandoned = [
-            stored
-            for request in due
-            if cannot_send or request.is_expired
-            for stored in self.queue.abandon(request.lane)
-        ]
+        cannot_send = self.queue.is_aborted or self.health.probe_in > _ZERO
+        wanted: list[DueClaim] = []
+        abandoned: list[StoredMessage] = []
+        for request in due:
+            if cannot_send or request.is_expired:
+                abandoned += self.queue.abandon(request.lane)
+            else:
+                wanted.append(request)
         try:
-            self._claim_for([request for request in due if not (cannot_send or request.is_expired)])
+            self._claim_for(wanted, abandoned, is_last_try=is_last_try)
         finally:
             self._release(abandoned)
 
-    def _claim_for(self, wanted: Sequence[DueClaim]) -> None:
+    def _claim_for(
+        self, wanted: Sequence[DueClaim], abandoned: list[StoredMessage], *, is_last_try: bool
+    ) -> None:
+        """Claim rows. On the last try, add the lanes that make no progress to ``abandoned``."""
         if not wanted:
             return
         claims: dict[tuple[str, str], list[ClaimedMessage]] = {}
@@ -649,12 +673,17 @@ class Coordinator:
             taken = self._taken_by_others(
                 row
                 for request in wanted
-                if request.is_contended and request.lane.aggregate not in claims
+                if (request.is_contended or is_last_try) and request.lane.aggregate not in claims
                 for row in request.ids
             )
         finally:  # return the lanes even after an error, so that they are retried
             for request in wanted:
-                self.queue.claimed(request.lane, claims.pop(request.lane.aggregate, []), taken)
+                lane_claims = claims.pop(request.lane.aggregate, [])
+                # A shutdown does not wait for a retry, a dead letter or another sender's row.
+                if is_last_try and not lane_claims and taken.isdisjoint(request.ids):
+                    abandoned += self.queue.abandon(request.lane)
+                else:
+                    self.queue.claimed(request.lane, lane_claims, taken)
             # After a failover, a row id can belong to another aggregate, which no lane would send.
             for unwanted in claims.values():
                 self._unwritten.untried += unwanted

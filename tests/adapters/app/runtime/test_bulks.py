@@ -8,7 +8,6 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.application.outbox.config import LARGE_COMMIT_SIZE
 from pragmatic_ddd.application.outbox.relay import copying
-from pragmatic_ddd.application.outbox.relay_progress import RelayProgress
 from pragmatic_ddd.ports.outbox_message import Delivered, FailedTry
 from pragmatic_ddd_local import InMemoryEventManager
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
@@ -249,19 +248,6 @@ def test_the_shutdown_waits_for_the_part_of_a_bulk_that_an_earlier_commit_holds_
         may_finish.set()
 
     assert not rows(database, _UNSENT)
-
-
-def test_once_a_bulk_is_sent_the_shutdown_does_not_wait_for_the_relay(new_engine, monkeypatch):
-    app = an_app(new_engine(), {"outbox.poll-interval": "1h"})
-    app.subscriber("ship", event_type=Step)(lambda _: None)
-
-    with app:
-        eager = eager_of(app)
-        commit(app, *bulk("order"))
-        assert eager.wait_until_idle(PATIENCE)
-        monkeypatch.setattr(RelayProgress, "record_drained", lambda _: None)  # a backlog
-
-        assert eager.wait_until_idle(dt.timedelta())
 
 
 class HeldBroker:

@@ -69,10 +69,15 @@ def running(app, workers_may_send):
         try:
             if (relay := app.outbox.eager.senders.relay) is not None:
                 # Its first rounds could take unclaimed rows before the eager publisher does.
-                assert relay._collaborators.progress.wait_until_drained(0, float("inf"))
+                wait_until_asleep(relay)
             yield
         finally:
             workers_may_send.set()
+
+
+def wait_until_asleep(relay):
+    """After a round that has claimed rows, the relay goes on without a delay."""
+    eventually(lambda: relay._heartbeat._asleep_until > time.monotonic())
 
 
 def pile_up(app, waiting=LARGE_COMMIT_SIZE):
@@ -210,6 +215,7 @@ def test_a_commit_from_a_pile_still_passes_a_bulk(service, database, monkeypatch
 
     (claimed,) = service.store.claim_pending(batch_size=1, lease=PATIENCE)
     monkeypatch.undo()  # the shutdown must be able to wake the relay
+    service.store.release([claimed])
     assert claimed.message.aggregate_id == "during"
 
 
@@ -232,16 +238,16 @@ def test_a_store_in_which_it_could_not_pass_a_bulk_keeps_the_eager_path(
 def test_the_relay_polls_for_a_commit_that_another_process_blocks(service, database, monkeypatch):
     monkeypatch.setattr(relay_progress, "_POLL_AFTER_BURST", dt.timedelta(milliseconds=50))
     pile_up(service)
-    progress = service.outbox.eager.senders.relay._collaborators.progress
+    relay = service.outbox.eager.senders.relay
     with monkeypatch.context() as other_process:
         other_process.setattr(EagerOutboxPublisher, "announce", lambda *_: None)
         other_process.setattr(EagerOutboxPublisher, "reserve", lambda *_: None)
         commit(service, "shared")
     (held,) = service.store.claim_pending(batch_size=1, lease=HOUR)
     commit(service, "shared")
-    assert progress.wait_until_drained(
-        time.monotonic(), time.monotonic() + PATIENCE.total_seconds()
-    )
+    committed_at = time.monotonic()
+    eventually(lambda: relay._heartbeat.store_calls.latest_at > committed_at)
+    wait_until_asleep(relay)
 
     with database.begin() as connection:
         connection.execute(sa.text(f"DELETE FROM outbox_message WHERE id = {held.id}"))

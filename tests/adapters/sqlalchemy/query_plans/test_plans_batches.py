@@ -27,6 +27,7 @@ _BY_ID = (
     "backdate",
     "lock_ids",
     "unclaimed",
+    "find_sendable",
     "park",
     "reset_due",
     "replay",

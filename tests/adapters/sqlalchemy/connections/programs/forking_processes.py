@@ -36,7 +36,6 @@ def fork_workers():
         shop.store.store([a_message(f"{prefix}-left")])
         push_some(prefix, 10)
         assert not shop.connection_ids() & parents
-        assert eager.wait_until_idle(seconds(20))  # a shutdown leaves unclaimed rows behind
         begun = time.monotonic()
         assert eager.shutdown()
         assert time.monotonic() - begun < 20

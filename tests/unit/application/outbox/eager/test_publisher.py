@@ -716,6 +716,37 @@ def test_shutdown_sends_what_is_queued(
     assert store.backlog().pending == 0
 
 
+def test_shutdown_claims_and_sends_a_message_behind_its_own_send(
+    eager: EagerOutboxPublisher, publisher: ScriptedPublisher, gate: threading.Event
+) -> None:
+    publisher.on("paid", waits_for(gate))
+    push(eager, a_message("paid"))
+    eventually(lambda: publisher.tried)
+    push(eager, a_message("shipped", version=2))
+    ending = threading.Thread(target=eager.shutdown)
+    ending.start()
+    eventually(lambda: eager._queue.is_closing)
+
+    gate.set()
+    ending.join(DEADLINE.total_seconds())
+
+    assert publisher.delivered_ids() == ["paid", "shipped"]
+
+
+def test_shutdown_tries_once_more_to_claim_a_message_that_was_blocked(
+    eager: EagerOutboxPublisher, store: WatchedStore, publisher: ScriptedPublisher
+) -> None:
+    eager._queue.monotonic = lambda: 0.0  # no further claim becomes due
+    (theirs,) = store_owned(store, a_message("theirs"))
+    push(eager, a_message("ours", version=2))
+    eventually(eager._queue._lanes.next_claim_at)
+    store.mark_sent([Delivered(claimed=theirs.claim, receipt="")])
+
+    assert eager.shutdown()
+
+    assert publisher.delivered_ids() == ["ours"]
+
+
 def test_shutdown_releases_unsent_messages_in_one_call_after_its_timeout(
     make_eager: MakeEager,
     store: WatchedStore,

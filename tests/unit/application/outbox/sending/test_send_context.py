@@ -21,6 +21,9 @@ class Internals:
     def claim_single(self, _stored, **_options):
         return None
 
+    def has_sendable(self, _ids):
+        return False
+
     def latest_topics(self, broker):
         return [f"orders on {broker}"]
 

@@ -1,0 +1,109 @@
+"""A shutdown waits for the relay to send this process's rows, and for no other rows."""
+
+import threading
+import time
+
+from pragmatic_ddd.ports.outbox_message import Delivered, FailedTry
+from pragmatic_ddd_sqlalchemy.store.internals import StoreInternals
+from tests.adapters.app.runtime.test_bulks import bulk, commit, eager_of
+from tests.support.durable.service import (
+    HOUR,
+    PATIENCE,
+    Step,
+    an_app,
+    on_every_database,
+    plain_app,
+    rows,
+)
+
+SETTINGS = {"outbox.poll-interval": "1h", "outbox.eager.shutdown-timeout": PATIENCE}
+
+
+def unsent(database):
+    query = "SELECT aggregate_id FROM outbox_message WHERE status <> 'SENT' ORDER BY id"
+    return [aggregate for (aggregate,) in rows(database, query)]
+
+
+def seconds_to_shut_down(app):
+    began_at = time.monotonic()
+    app.shutdown()
+    return time.monotonic() - began_at
+
+
+def test_it_sends_the_commits_that_did_not_fit_the_queue(new_engine, database):
+    settings = SETTINGS | {"outbox.eager.queue-size": 1, "outbox.batch-size": 1}
+    app = an_app(new_engine(), settings)
+    app.subscriber("ship", event_type=Step)(lambda _: None)
+
+    with app:
+        commit(app, *bulk("order", 10))
+
+    assert not unsent(database)
+
+
+def test_it_does_not_wait_while_another_writer_keeps_the_relay_busy(new_engine, database):
+    importer = plain_app(new_engine(), roles=[])
+    app = plain_app(new_engine(), SETTINGS)
+
+    @app.subscriber("index")
+    def index(event: Step) -> None:
+        if event.label == "imported":
+            commit(importer, "imported")
+
+    commit(importer, "imported")
+    with app:
+        commit(app, *bulk("order"))
+
+        assert seconds_to_shut_down(app) < PATIENCE.total_seconds()
+
+    assert set(unsent(database)) <= {"imported"}
+
+
+def test_it_does_not_wait_for_a_row_behind_that_of_another_process(new_engine, database):
+    other = plain_app(new_engine(), roles=[])
+    app = plain_app(new_engine(), SETTINGS)
+    app.subscriber("ship", event_type=Step)(lambda _: None)
+    commit(other, "shared")
+    other.store.claim_pending(batch_size=1, lease=HOUR)
+
+    with app:
+        commit(app, "shared", *bulk("order"))
+
+        assert seconds_to_shut_down(app) < PATIENCE.total_seconds()
+
+    assert unsent(database) == ["shared", "shared"]
+
+
+def test_a_query_that_hangs_does_not_outlast_the_timeout(new_engine, monkeypatch):
+    may_return = threading.Event()
+    monkeypatch.setattr(
+        StoreInternals, "has_sendable", lambda *_: not may_return.wait(PATIENCE.total_seconds())
+    )
+    app = plain_app(new_engine(), SETTINGS | {"outbox.eager.shutdown-timeout": "100ms"})
+    app.subscriber("ship", event_type=Step)(lambda _: None)
+
+    with app:
+        commit(app, *bulk("order"))
+        seconds = seconds_to_shut_down(eager_of(app))
+        may_return.set()
+
+    assert seconds < PATIENCE.total_seconds()
+
+
+@on_every_database
+def test_a_row_is_sendable_unless_it_is_sent_has_failed_or_is_behind_another(new_engine):
+    writer = plain_app(new_engine(), roles=[])
+    store = writer.store
+    commit(writer, "sent", "retried", "dead", "claimed")
+    sent, retried, dead, _ = store.claim_pending(batch_size=4, lease=HOUR)
+    store.mark_sent([Delivered(claimed=sent, receipt="")])
+    store.retry_later([FailedTry(claimed=retried, error="", counted=False, retry_in=HOUR)])
+    store.mark_failed([FailedTry(claimed=dead, error="", counted=True, retry_in=HOUR)])
+    commit(writer, "sent", "retried", "dead", "claimed", "new", "new")
+
+    stored = rows(writer.engine, "SELECT id FROM outbox_message ORDER BY id")
+    is_sendable = [store.internals.has_sendable([row_id]) for (row_id,) in stored]
+
+    store.close()
+    assert is_sendable[:4] == [False, False, False, True]
+    assert is_sendable[4:] == [True, False, False, False, True, False]
