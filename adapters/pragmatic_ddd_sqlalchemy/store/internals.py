@@ -7,6 +7,7 @@ from typing import Protocol
 
 import sqlalchemy as sa
 
+from pragmatic_ddd.application.background.process import clear_caches_at_exit
 from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.application.outbox.config import OutboxRelayConfig
 from pragmatic_ddd.application.outbox.destination.gate import DestinationGates
@@ -95,6 +96,7 @@ class StoreInternals:
     """
 
     def __init__(self, store: _IStore, backdating_seconds: int) -> None:
+        clear_caches_at_exit()
         engine = store.engine
         table = store.table
         self._store = store

@@ -2,6 +2,7 @@
 
 import atexit
 import contextlib
+import functools
 import importlib
 import os
 import sys
@@ -60,6 +61,17 @@ def call_at_exit(method: Callable[[], object]) -> None:
     processes = sys.modules.get("multiprocessing.process")
     if util is not None and processes is not None and processes.parent_process() is not None:
         util.Finalize(None, call, exitpriority=0)
+
+
+@functools.cache
+def clear_caches_at_exit() -> None:
+    """Let Python finalize the variables of the program's modules, which flushes their open files.
+
+    SQLAlchemy's compiled modules are never freed, and reach this library's modules through
+    ``typing``. The library's caches hold the program's classes, and so their modules' variables.
+    Call this before ``call_at_exit``, because the latest hook runs first.
+    """
+    atexit.register(_clear_caches)
 
 
 def call_before_thread_pools_close(method: Callable[[], None]) -> None:
@@ -132,6 +144,19 @@ def warn_of_late_patching(component: str) -> None:
     """Log a warning if gevent patched too late, for a component that may still work."""
     if _is_patched_late():
         _misuse.always("late-gevent-patch").warn("%s: %s", component, _PATCHED_LATE)
+
+
+def _clear_caches() -> None:
+    for name, module in sys.modules.copy().items():
+        if not name.startswith("pragmatic_ddd"):
+            continue
+        for member in list(getattr(module, "__dict__", {}).values()):
+            if type(member) is not type(clear_caches_at_exit):
+                continue
+            # A function without parameters uses its cache to run only once.
+            code = getattr(member.__wrapped__, "__code__", None)
+            if code is not None and code.co_argcount:
+                member.cache_clear()
 
 
 def _weak_callback(method: Callable[[], None]) -> Callable[[], None]:

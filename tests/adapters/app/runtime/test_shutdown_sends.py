@@ -3,6 +3,8 @@
 import threading
 import time
 
+import pytest
+
 from pragmatic_ddd.ports.outbox_message import Delivered, FailedTry
 from pragmatic_ddd_sqlalchemy.store.internals import StoreInternals
 from tests.adapters.app.runtime.test_bulks import bulk, commit, eager_of
@@ -15,6 +17,7 @@ from tests.support.durable.service import (
     plain_app,
     rows,
 )
+from tests.support.script import run_program
 
 SETTINGS = {"outbox.poll-interval": "1h", "outbox.eager.shutdown-timeout": PATIENCE}
 
@@ -107,3 +110,11 @@ def test_a_row_is_sendable_unless_it_is_sent_has_failed_or_is_behind_another(new
     store.close()
     assert is_sendable[:4] == [False, False, False, True]
     assert is_sendable[4:] == [True, False, False, False, True, False]
+
+
+@pytest.mark.extended
+def test_the_exit_flushes_a_file_that_a_module_has_left_open(tmp_path):
+    done = run_program("tests.adapters.app.runtime.programs.open_file:export_a_job", cwd=tmp_path)
+
+    assert done.returncode == 0, done.stderr
+    assert (tmp_path / "export.csv").read_text() == "order 7"
