@@ -253,6 +253,17 @@ class DestinationRecords:
                 raise
         return self._transactions.write(update)  # another process has just inserted the row
 
+    def latest_destinations(self, after: float | None) -> list[str]:
+        outbox = self._transactions.table
+
+        def read(connection: sa.Connection) -> list[Send]:
+            now = database_time(connection, outbox)
+            return read_sends(
+                connection, outbox, until=now, after=None if after is None else _time(after)
+            )
+
+        return [_name_of(send, group="", own=None) for send in self._transactions.read(read)]
+
     def _read_stored(self) -> OutboxState | None:
         try:
             return self._transactions.read_latest(self._row.read_stored)

@@ -12,7 +12,7 @@ import threading
 import time
 import weakref
 from abc import abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Protocol
 
 import attrs
@@ -25,7 +25,11 @@ from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd.application.logs.permanent_failures import failure_level
 from pragmatic_ddd.application.outbox.config import OutboxRelayConfig, mode_of
 from pragmatic_ddd.application.outbox.destination import rule
-from pragmatic_ddd.application.outbox.destination.identity import Destination, destination_of
+from pragmatic_ddd.application.outbox.destination.identity import (
+    Destination,
+    destination_of,
+    is_on_broker,
+)
 from pragmatic_ddd.application.outbox.destination.state import DestinationRecord, OutboxState
 from pragmatic_ddd.application.outbox.sending.store_calls import with_limits
 from pragmatic_ddd.application.outbox.store_internals import internals_of
@@ -55,6 +59,10 @@ class IDestinationRecords(Protocol):
         self, own: Destination, started_at: float, change: RecordChange
     ) -> OutboxState:
         """Lock the record and change it. Return the state that ``change`` was given."""
+
+    @abstractmethod
+    def latest_destinations(self, after: float | None) -> Sequence[str]:
+        """Return the derived names in the latest receipts after a Unix time, the newest first."""
 
 
 @attrs.define(eq=False)
@@ -225,6 +233,8 @@ class DestinationGate:
             # From now on, any waiting row may have been written for the other destination.
             self._started_at = math.inf
         elif last.refusal is not None or not last.was_admitted:
+            if own.has_no_broker and not last.was_admitted:
+                self._warn_of_missing_broker(state)
             self._wait_for_handover(state)
             if self._is_logged:  # or its last word would be the refusal
                 _logger.info("this process relays the rows of table %s again", self._table)
@@ -259,6 +269,41 @@ class DestinationGate:
         lease_id = self._lease_id if self._senders else None
         record = rule.record_after_admission(self._own, state, lease_id)
         return None if state.is_stored and record == state.record else record
+
+    def _warn_of_missing_broker(self, state: OutboxState) -> None:
+        """A lost setting looks like the removal of a broker, which must keep working."""
+        if broker := self._replaced_broker(state):
+            _misuse.once("outbox-without-broker").warn(
+                "this process has no broker, but takes over table %s from %s, whose consumers "
+                "will miss its events. If it has lost its broker or event manager, stop and "
+                "correct it, and recover those events with `pragmatic-ddd resend`. To remove the "
+                "broker without this warning, set outbox.previous-destination to %s for one deploy",
+                self._table,
+                broker,
+                broker,
+            )
+
+    def _replaced_broker(self, state: OutboxState) -> str | None:
+        """Return the broker's destination that this sender replaces without a confirmation."""
+        own = self._own
+        record = state.record
+        owned_since = None
+        if record is not None:
+            if own.previous != own.name and own.previous in record.admitted_at:
+                return None
+            if record.present == own.name:
+                owned_since = record.since
+            elif is_on_broker(record.present):
+                return record.present
+        # The record does not show a broker with several topics, or one with a chosen name.
+        try:
+            names = self._records.latest_destinations(owned_since)
+        except OutboxStoreError as error:  # grants by column may not allow it
+            _logger.debug("could not read the latest receipts: %s", error)
+            return None
+        if names and is_on_broker(names[0]) and own.previous not in names:
+            return names[0]
+        return None
 
     def _wait_for_handover(self, state: OutboxState) -> None:
         """Log a change of destination, and wait until displaced senders have noticed it."""

@@ -40,6 +40,11 @@ class Destination:
     previous: str | None = None
     group: str | None = None
 
+    @property
+    def has_no_broker(self) -> bool:
+        """Whether its events are known to reach only this service's own subscribers."""
+        return self.derived_name is not None and not is_on_broker(self.derived_name)
+
     def shares_broker(self, name: str) -> bool:
         """Return whether a derived name can be a topic that this service had for single events."""
         kind = (self.derived_name or "").partition(":")[0]
@@ -74,6 +79,11 @@ def destination_of(
     return Destination(
         name=name, derived_name=derived_name, previous=config.previous_destination, group=group
     )
+
+
+def is_on_broker(name: str) -> bool:
+    """Return whether a name has the form that is derived from a broker's topic."""
+    return name.startswith(tuple(f"{kind}:" for kind in _BROKERS.values()))
 
 
 def broker_of(publisher: object) -> str | None:

@@ -52,6 +52,9 @@ class InMemoryRecords:
         self.reads += 1
         return OutboxState(now=self.clock.now, record=self.record, can_store=self.has_table)
 
+    def latest_destinations(self, _after):
+        return []
+
     def update_destination(self, own, started_at, change):
         state = self.read_destination(own, started_at)
         if (changed := change(state)) is not None:
