@@ -5,6 +5,7 @@ x-image: &image
   build: .
   environment:
     SHOP_DATABASE_URL: postgresql+psycopg://shop:development-only@database/shop
+    SHOP_BROKER_URL: none
     SHOP_ROLES: write # the worker ignores this
 
 x-process: &process

@@ -1,6 +1,7 @@
 """The settings of one process, from the SHOP_* environment variables that README.md lists."""
 
 import attrs
+from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_app import EnvironmentConfigurationSource, bind
 
 
@@ -15,4 +16,11 @@ class Settings:
 
 
 def load_settings() -> Settings:
-    return bind(Settings, EnvironmentConfigurationSource(), prefix="shop")
+    settings = bind(Settings, EnvironmentConfigurationSource(), prefix="shop")
+    if settings.broker_url == "none":
+        return attrs.evolve(settings, broker_url=None)
+    # A deployment that has lost the variable would keep its events from the other services.
+    if settings.broker_url is None and not settings.database_url.startswith("sqlite"):
+        problem = "with a database server, set SHOP_BROKER_URL to the broker's URL, or to none"
+        raise ConfigurationError([problem])
+    return settings
