@@ -21,7 +21,7 @@ class ApplicationEncoding(EventEncoding):
         event_names: The stable names of the application's events.
         read_events: The classes that it reads itself. It grows as subscribers are declared.
         size_remedy: How to send a larger event.
-        check: Raises ``EventSerializationError`` for a message that cannot be sent.
+        check: Raises ``EventSerializationError`` for a message that cannot be sent, and may warn.
     """
 
     event_names: frozenset[str]

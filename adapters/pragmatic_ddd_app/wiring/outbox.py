@@ -9,9 +9,10 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session, sessionmaker
 
+from pragmatic_ddd.application.events.topics import only_topic
 from pragmatic_ddd.application.inputs.arguments import check_type
 from pragmatic_ddd.application.outbox import EagerPoolConfig, OutboxRelayConfig
-from pragmatic_ddd.application.outbox.destination.identity import destination_of
+from pragmatic_ddd.application.outbox.destination.identity import broker_of, destination_of
 from pragmatic_ddd.application.outbox.encoding import HeaderSource
 from pragmatic_ddd.application.outbox.sending.store_calls import with_limits
 from pragmatic_ddd.domain import AggregateRoot, DomainEvent
@@ -54,6 +55,8 @@ from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
 
 if TYPE_CHECKING:
     from pragmatic_ddd_cdc import CdcConnector
+
+_MessageCheck = Callable[[OutboxMessage], None]
 
 
 class Wiring:
@@ -191,6 +194,7 @@ class Wiring:
             None, [self.messaging.size_limit, (limit, "increase largest_payload_bytes")]
         )
         limit, remedy = min(limits, key=lambda candidate: candidate[0])
+        checks = self._message_checks()
         return ApplicationEncoding(
             serializer=self.messaging.serializer,
             headers=headers if self._tracing is None else self._tracing.headers(headers),
@@ -198,13 +202,26 @@ class Wiring:
             event_names=frozenset(event.event_type for event in self.messaging.events),
             read_events=self.messaging.read_events,
             size_remedy=remedy,
-            check=self._check_format if self.messaging.formats else None,
+            check=functools.partial(self._check_message, checks) if checks else None,
         )
 
-    def _check_format(self, message: OutboxMessage) -> None:
+    def _message_checks(self) -> list[_MessageCheck]:
+        messaging = self.messaging
+        checks: list[_MessageCheck] = [messaging.check_format] if messaging.formats else []
+        resolver = getattr(messaging.inspected, "topics", None)
+        has_several_topics = resolver is not None and only_topic(resolver) is None
+        # RabbitMQ routes all topics of a group to the same queues, which keeps their order.
+        if has_several_topics and broker_of(messaging.inspected) != "rabbitmq":
+            from pragmatic_ddd_app.wiring.topic_check import SplitTopicCheck  # rarely needed
+
+            checks.append(SplitTopicCheck(messaging))
+        return checks
+
+    def _check_message(self, checks: Sequence[_MessageCheck], message: OutboxMessage) -> None:
         timeouts = {} if self.outbox.timers is None else self.outbox.timers.timeouts
         if message.event_type not in timeouts.get(message.aggregate_type, ()):  # never published
-            self.messaging.check_format(message)
+            for check in checks:
+                check(message)
 
 
 def _add_aggregate_index(metadata: sa.MetaData, *, is_wanted: bool, has_store: bool) -> None:
