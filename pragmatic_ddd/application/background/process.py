@@ -8,8 +8,9 @@ import os
 import sys
 import threading
 import traceback
+import typing
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from types import FrameType
 
 from pragmatic_ddd._misuse import MisuseLog
@@ -18,6 +19,7 @@ from pragmatic_ddd.errors import ConfigurationError
 _misuse = MisuseLog(__name__)
 
 _POOL_MODULES = ("concurrent.futures.thread", "concurrent.futures.process")
+_CACHED_FUNCTION = type(functools.cache(len))
 _LOCK_AT_IMPORT = threading.Lock
 _PATCHED_LATE = (
     "gevent monkey-patched threading after pragmatic_ddd was imported, so its locks and queues can "
@@ -68,7 +70,7 @@ def clear_caches_at_exit() -> None:
     """Let Python finalize the variables of the program's modules, which flushes their open files.
 
     SQLAlchemy's compiled modules are never freed, and reach this library's modules through
-    ``typing``. The library's caches hold the program's classes, and so their modules' variables.
+    ``typing``. The caches of both hold the program's classes, and so their modules' variables.
     Call this before ``call_at_exit``, because the latest hook runs first.
     """
     atexit.register(_clear_caches)
@@ -148,15 +150,25 @@ def warn_of_late_patching(component: str) -> None:
 
 def _clear_caches() -> None:
     for name, module in sys.modules.copy().items():
-        if not name.startswith("pragmatic_ddd"):
-            continue
-        for member in list(getattr(module, "__dict__", {}).values()):
-            if type(member) is not type(clear_caches_at_exit):
-                continue
-            # A function without parameters uses its cache to run only once.
-            code = getattr(member.__wrapped__, "__code__", None)
-            if code is not None and code.co_argcount:
-                member.cache_clear()
+        if name.startswith("pragmatic_ddd"):
+            for member in list(getattr(module, "__dict__", {}).values()):
+                _clear_if_cache(member)
+    # An annotation such as Mapped[list[Line]] is cached too, and only a private list can clear it.
+    for clear in getattr(typing, "_cleanups", ()):
+        clear()
+
+
+def _clear_if_cache(member: object) -> None:
+    """Spare a function that uses its cache to run only once, because a later hook may call it."""
+    # Not isinstance(), which would evaluate a proxy such as Flask's current_app.
+    if type(member) is not _CACHED_FUNCTION or not member.cache_info().currsize:
+        return
+    code = getattr(member.__wrapped__, "__code__", None)
+    if code is None:
+        return
+    has_parameters = bool(code.co_argcount or code.co_kwonlyargcount)
+    if has_parameters or isinstance(member(), Sequence):  # a sequence is a result, not a singleton
+        member.cache_clear()
 
 
 def _weak_callback(method: Callable[[], None]) -> Callable[[], None]:

@@ -101,11 +101,15 @@ class Watchdog:
     def _run(self) -> None:
         while self._is_needed():
             time.sleep(_TICK_SECONDS)
-            for watch in self._watches.copy():
-                try:
-                    watch.check(time.monotonic())
-                except BaseException:  # the thread's outermost frame
-                    _logger.exception("the outbox watchdog failed to handle an overdue call")
+            self._check_watches()
+
+    def _check_watches(self) -> None:
+        # In its own frame, or the last watch would keep the application alive at the exit.
+        for watch in self._watches.copy():
+            try:
+                watch.check(time.monotonic())
+            except BaseException:  # the thread must survive
+                _logger.exception("the outbox watchdog failed to handle an overdue call")
 
     def _is_needed(self) -> bool:
         with self._lock:

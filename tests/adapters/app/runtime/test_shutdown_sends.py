@@ -114,7 +114,9 @@ def test_a_row_is_sendable_unless_it_is_sent_has_failed_or_is_behind_another(new
 
 @pytest.mark.extended
 def test_the_exit_flushes_a_file_that_a_module_has_left_open(tmp_path):
-    done = run_program("tests.adapters.app.runtime.programs.open_file:export_a_job", cwd=tmp_path)
+    done = run_program(
+        "tests.adapters.app.runtime.programs.open_file:export_an_order", cwd=tmp_path
+    )
 
     assert done.returncode == 0, done.stderr
     assert (tmp_path / "export.csv").read_text() == "order 7"
