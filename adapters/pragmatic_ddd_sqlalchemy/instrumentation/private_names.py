@@ -17,6 +17,8 @@ The library also uses private names of these packages, whose versions have no up
   socket and its session id on the server, for timeouts.
 - Python's ``threading._register_atexit``, so that running jobs can finish before Python closes its
   thread pools. If the hook is missing, the library skips it.
+- Python's ``typing._cleanups``, which clears that module's caches at the exit, so that open files
+  are flushed. If the list is missing, the library skips it.
 - Python's ``atexit._run_exitfuncs``, with which the relay's command runs the exit handlers under a
   timeout.
 """
