@@ -110,6 +110,26 @@ def a_change_in_place(program, path):
     return program.random.choice(changes)
 
 
+def a_discarding_call(program, variable, line):
+    """Return a statement that reloads a part of an order, and the changes that it discards."""
+    method = f"session.{program.random.choice(['refresh', 'expire'])}"
+    overwrite = "with session.no_autoflush: session.get({}, populate_existing=True, options=[{}])"
+    order_key = f"Order, {variable}.id"
+    of_root = {"priority", "details"}
+    calls = {
+        f"{method}({variable})": {*of_root, "quantity", "new line"},
+        f'{method}({variable}, ["priority"])': {"priority"},
+        f'{method}({variable}, ["lines"])': set(),
+        f"{method}({line})": {"quantity"},
+        f'{method}({line}, ["quantity"])': {"quantity"},
+        "session.expire_all()": {*of_root, "quantity"},
+        overwrite.format(order_key, "sa.orm.lazyload(Order.lines)"): of_root,
+        overwrite.format(order_key, "sa.orm.selectinload(Order.lines)"): {*of_root, "quantity"},
+        overwrite.format(f"Line, {line}.id", ""): {"quantity"},
+    }
+    return program.random.choice(list(calls.items()))
+
+
 def new_id(program):
     return 5000 + next(program.numbers) if program.scenario.assigns_ids else None
 

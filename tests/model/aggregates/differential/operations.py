@@ -3,6 +3,7 @@
 from tests.model.aggregates.differential.operands import (
     a_change_in_place,
     a_change_of_values,
+    a_discarding_call,
     a_json_list,
     a_list,
     a_number,
@@ -416,12 +417,7 @@ def share_value(program):
 
 
 def collect_event(program):
-    variable = a_root(program)
-    order_id = program.value(variable).id
-    number = next(program.numbers)
-    program.state.events.append((order_id, number))
-    event = f'OrderTouched(aggregate_id="{order_id}", number={number})'
-    program.run_on_mapped(f"{variable}.collect_event({event})")
+    program.state.events.append(_collect_event(program, a_root(program)))
 
 
 def create_order(program):
@@ -477,6 +473,34 @@ def discard_change(program):
             changes.append(f"del {path}[:1]")
         change = program.random.choice(changes)
     _discard(program, variable, change)
+
+
+def discard_some_changes(program):
+    """Raise an event for up to two changes. It is lost only if all of them are then discarded."""
+    require(_can_reload(program))
+    variable = a_root(program)
+    path = f"{variable}.lines"
+    program.run_on_mapped("session.flush()")
+    program.children(path)
+    line = bind_line(program, path)
+    # A lazy load after a change would flush it.
+    program.run_on_mapped(f"{variable}.priority, [line.quantity for line in {path}]")
+    changes = {
+        "priority": f"{variable}.priority += 1",
+        "details": f'{variable}.details["tags"].append(2)',
+        "quantity": f"{line}.quantity += 1",
+    }
+    if program.style.has_backrefs:  # otherwise, a reload leaves the new line without an order
+        changes["new line"] = f"{path}.append({new_child(program, path)})"
+    chosen = program.random.sample(list(changes), program.random.choice([0, 1, 1, 2, 2, 2]))
+    call, discarded = a_discarding_call(program, variable, line)
+    for name in chosen:
+        run = program.run_on_mapped if name in discarded else program.run
+        run(changes[name])
+    event = _collect_event(program, variable)
+    program.run_on_mapped(call)
+    if not chosen or not discarded.issuperset(chosen):
+        program.state.events.append(event)
 
 
 def nest(program):
@@ -573,6 +597,7 @@ OPERATIONS = {
     flush: 3,
     reload: 3,
     discard_change: 2,
+    discard_some_changes: 8,
     nest: 10,
     reload_change_in_place: 4,
     discard_change_in_place: 3,
@@ -590,6 +615,14 @@ def _add_order(program, lines, order_id=None):
 
 def _assert_gone(program, condition):
     program.run_on_mapped(f'assert {condition}, "a removed order was found"')
+
+
+def _collect_event(program, variable):
+    order_id = program.value(variable).id
+    number = next(program.numbers)
+    event = f'OrderTouched(aggregate_id="{order_id}", number={number})'
+    program.run_on_mapped(f"{variable}.collect_event({event})")
+    return order_id, number
 
 
 def _run_any(program, *statements):
