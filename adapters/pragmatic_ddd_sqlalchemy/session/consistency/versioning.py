@@ -5,7 +5,7 @@ SQLAlchemy does not update the root's row if nothing, or only a child, has chang
 """
 
 import functools
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Self, cast
 from weakref import WeakKeyDictionary
 
@@ -81,13 +81,12 @@ class _VersionsBeforeUpdate(dict[State, object]):
 
 @functools.cache
 def track_writes() -> None:
-    """Register the mapper listeners that report writes and refreshes to outbox sessions."""
+    """Register the mapper listeners that report writes to outbox sessions."""
     listeners: dict[MapperEvent, Callable[..., None]] = {
         "before_insert": _before_insert,
         "after_insert": _after_insert,
         "before_update": _before_update,
         "after_update": _after_update,
-        "refresh": _refresh,
     }
     for name, listener in listeners.items():
         add_listener(AggregateRoot, name, listener, propagate=True)
@@ -326,12 +325,6 @@ def _after_delete(mapper: AnyMapper, connection: Connection, state: State) -> No
         if work.stack is not None:
             work.stack.top.parts[EarlierVersions].removed[state.key] = version
         _note_write(work, aggregate, connection, version)
-
-
-def _refresh(aggregate: AggregateRoot, _: object, names: Collection[str] | None) -> None:
-    work = _work_of(attributes.instance_state(aggregate))
-    if work is not None:
-        work.note_overwritten(aggregate, names)
 
 
 def _note_write(

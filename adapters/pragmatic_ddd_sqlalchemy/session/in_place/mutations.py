@@ -121,7 +121,10 @@ class MutationTracker:
             if state not in self._with_new_events:
                 self._with_new_events[state] = aggregate
                 if not self.is_flushing:
-                    _flag_changes([state])  # a query that overwrites it must drop the event
+                    # A query that overwrites a change must find it. An autoflush would precede
+                    # that query, so only a session without one compares the children twice.
+                    has_autoflush = state.session is None or state.session.autoflush
+                    _flag_changes([state] if has_autoflush else loaded_parts(state))
 
     def leave(self, instance: object) -> None:
         """Stop tracking an object that has left the session."""
@@ -187,7 +190,7 @@ class MutationTracker:
             instance = state.obj()
             mutable = _mutable_of(state)
             if mutable and state.persistent and (names := mutable.differing_columns(state)):
-                Session.expire(session, instance, names)  # the override would drop older events
+                Session.expire(session, instance, names)  # the override could drop older events
 
     def hold_again(self) -> None:
         """Keep the objects of earlier transactions alive, because a query may return them again."""

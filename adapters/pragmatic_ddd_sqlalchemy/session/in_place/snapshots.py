@@ -105,9 +105,12 @@ class MutableAttributes:
             return [name]
         return []
 
-    def differing_columns(self, state: State) -> list[str]:
+    def differing_columns(self, state: State, *, only_certain: bool = False) -> list[str]:
         """Return the columns that have, or may have, a change that SQLAlchemy does not know."""
-        names = [name for name, _ in self._differences(state)]
+        if only_certain:
+            names = list(self.changed_columns(state))
+        else:
+            names = [name for name, _ in self._differences(state)]
         for composite in self.composites:
             names += [name for name, _, _ in self._changed_fields(state, composite)]
         return names
@@ -304,6 +307,7 @@ class _AggregateMappers:
             if mutable := _find_mutable_attributes(mapper):
                 mutable.listen(mapper)
             add_listener(mapper, "load", _note_load, raw=True)  # it may need the snapshots
+            add_listener(mapper, "refresh", _note_refresh, raw=True)  # likewise
             mutable_attributes.cache_clear()
         for relationship in filter(holds_children, declared_relationships(mapper)):
             if relationship not in self.watched:
@@ -371,6 +375,11 @@ def _note_load(state: State, context: QueryContext | None) -> None:
         if getattr(context, "yield_per", None):
             work.mutations.note_streamed(state)
         work.enter(session, state.obj())
+
+
+def _note_refresh(state: State, _context: object, names: Collection[str] | None) -> None:
+    if state.modified and (work := getattr(state.session, "outbox_work", None)) is not None:
+        work.note_overwritten(state.session, state, names)
 
 
 def _find_mutable_attributes(mapper: Mapper[Any]) -> MutableAttributes | None:

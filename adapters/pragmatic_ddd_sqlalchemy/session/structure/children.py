@@ -71,6 +71,8 @@ class ChangedRoots:
 
     Attributes:
         session: The session.
+        may_load: Whether it loads an expired foreign key, or else finds no parent by it.
+        counts_unloaded_lists: Whether every parent counts as if its relationship were loaded.
         roots: The roots found so far.
         unloaded: Parents that are not in the session, at which the search has stopped.
     """
@@ -78,6 +80,8 @@ class ChangedRoots:
     session: Session
     roots: dict[State, AggregateRoot] = attrs.field(factory=dict)
     unloaded: dict[Identity, None] = attrs.field(factory=dict)  # an ordered set
+    may_load: bool = attrs.field(default=True, kw_only=True)
+    counts_unloaded_lists: bool = attrs.field(default=False, kw_only=True)
     _seen: set[State] = attrs.field(factory=set)
     _holders: dict[Relationship, dict[int, list[object]]] = attrs.field(factory=dict)
 
@@ -112,6 +116,14 @@ class ChangedRoots:
             elif state.persistent:
                 self.roots[state] = instance
 
+    def roots_of(self, part: State) -> set[State]:
+        """Start the search again, and return the roots of one object."""
+        self.roots.clear()
+        self._seen.clear()
+        if (instance := part.obj()) is not None:
+            self.add(instance)
+        return set(self.roots)
+
     def under_invariants(self) -> "ChangedRoots":
         """Return the part of the result that even a plain session locks."""
         return ChangedRoots(
@@ -141,7 +153,8 @@ class ChangedRoots:
             return
         token = attributes.instance_state(child).identity_token
         parents = [parent for name in link.references for parent in _loaded(child, name)]
-        for key in _parent_keys(child, link.key_names):
+        passive = PassiveFlag.PASSIVE_OFF if self.may_load else _NO_LOAD
+        for key in _parent_keys(child, link.key_names, passive):
             identity = relationship.parent.identity_key_from_primary_key(key, token)
             parent = self.session.identity_map.get(identity)
             if parent is not None:
@@ -150,7 +163,8 @@ class ChangedRoots:
                 self.unloaded[identity] = None
                 yield None
         for parent in parents:
-            is_owner = link.is_exclusive or relationship.key in vars(parent)
+            is_loaded = self.counts_unloaded_lists or relationship.key in vars(parent)
+            is_owner = link.is_exclusive or is_loaded
             if is_owner and isinstance(parent, relationship.parent.class_):
                 yield parent
 
@@ -410,9 +424,9 @@ def _loaded(instance: object, name: str) -> list[object]:
     return [related for related in history.sum() if related is not None]
 
 
-def _parent_keys(child: object, names: Sequence[str]) -> set[tuple[Any, ...]]:
+def _parent_keys(child: object, names: Sequence[str], passive: PassiveFlag) -> set[tuple[Any, ...]]:
     """Return the current and the stored value of a foreign key, unless they are NULL."""
-    histories = [attributes.get_history(child, name) for name in names]
+    histories = [attributes.get_history(child, name, passive) for name in names]
     current = tuple(next(iter(history.added or history.unchanged), None) for history in histories)
     stored = tuple(next(iter(history.deleted or history.unchanged), None) for history in histories)
     return {key for key in (current, stored) if all(map(is_key_value, key))}

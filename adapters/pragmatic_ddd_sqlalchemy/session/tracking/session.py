@@ -22,6 +22,11 @@ from pragmatic_ddd_sqlalchemy.session.state.aliases import State
 from pragmatic_ddd_sqlalchemy.session.structure.children import loaded_parts
 from pragmatic_ddd_sqlalchemy.session.structure.loading import loaded_relationship
 from pragmatic_ddd_sqlalchemy.session.tracking.aggregates import describe, has_events
+from pragmatic_ddd_sqlalchemy.session.tracking.discards import (
+    ChangedChildren,
+    Discard,
+    expired_with,
+)
 from pragmatic_ddd_sqlalchemy.session.tracking.merging import carry_events, check_mergeable
 from pragmatic_ddd_sqlalchemy.session.tracking.work import TrackedSession
 
@@ -46,6 +51,7 @@ class OutboxSession(TrackedSession):
         stack = self.outbox_work.stack
         if stack is not None and stack.unflushed and objects is None:
             stack.note_flush()
+            stack.parts.pop(ChangedChildren, None)
         mutations = self.outbox_work.mutations
         arguments = () if objects is None else (objects,)  # an override may take none
         if mutations.is_active:
@@ -195,22 +201,20 @@ class OutboxSession(TrackedSession):
         super().expunge(instance)
 
     def expire(self, instance: object, attribute_names: Iterable[str] | None = None) -> None:
-        """Expire an instance, and drop the events of its unflushed changes."""
-        self.outbox_work.mutations.before_discarding(instance)
+        """Expire an instance. An aggregate that loses all its changes also loses their events."""
         names = None if attribute_names is None else list(attribute_names)
-        if isinstance(instance, AggregateRoot):
-            self.outbox_work.note_discarding(instance, names)
+        self._before_expiring(instance, names)
         super().expire(instance, names)
         self.outbox_work.note_unloading()
 
     def expire_all(self) -> None:
-        """Expire all instances, and drop the events of their unflushed changes."""
-        self.outbox_work.mutations.before_discarding()
-        for instance in list(self.identity_map.values()):
-            if isinstance(instance, AggregateRoot):
-                self.outbox_work.note_discarding(instance, None)
+        """Expire all instances, and drop events as ``expire`` does."""
+        work = self.outbox_work
+        work.mutations.before_discarding()
+        if work.has_unflushed_events:
+            work.note_discard(Discard(self, work.covers, set(self.identity_map.all_states())))
         super().expire_all()
-        self.outbox_work.note_unloading()
+        work.note_unloading()
 
     def refresh(
         self,
@@ -218,12 +222,18 @@ class OutboxSession(TrackedSession):
         attribute_names: Iterable[str] | None = None,
         with_for_update: Any = None,  # noqa: ANN401  # SQLAlchemy has no public name for it
     ) -> None:
-        """Refresh an instance, and drop the events of its unflushed changes."""
-        self.outbox_work.mutations.before_discarding(instance)
+        """Refresh an instance, and drop events as ``expire`` does."""
         names = None if attribute_names is None else list(attribute_names)
-        if isinstance(instance, AggregateRoot):
-            self.outbox_work.note_discarding(instance, names)
+        self._before_expiring(instance, names)
         super().refresh(instance, names, with_for_update)
+
+    def _before_expiring(self, instance: object, names: Sequence[str] | None) -> None:
+        work = self.outbox_work
+        work.mutations.before_discarding(instance)
+        if work.has_unflushed_events:
+            states = expired_with(self, instance, names)
+            # SQLAlchemy takes an empty list for all attributes.
+            work.note_discard(Discard(self, work.covers, states, names or None))
 
     def merge(
         self,

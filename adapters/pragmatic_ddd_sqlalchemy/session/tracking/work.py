@@ -2,7 +2,7 @@
 
 import contextlib
 import functools
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Sequence
 from typing import Protocol, cast
 
 import attrs
@@ -40,6 +40,7 @@ from pragmatic_ddd_sqlalchemy.session.structure.children import (
     takes_part_in_lists,
 )
 from pragmatic_ddd_sqlalchemy.session.tracking.aggregates import describe, has_hook
+from pragmatic_ddd_sqlalchemy.session.tracking.discards import Discard
 from pragmatic_ddd_sqlalchemy.session.tracking.earlier_changes import EarlierChanges
 from pragmatic_ddd_sqlalchemy.session.tracking.protection import Protection
 from pragmatic_ddd_sqlalchemy.session.tracking.zope_transactions import join_zope_transaction
@@ -105,6 +106,11 @@ class SessionWork:
     transaction_parts: Parts = attrs.field(factory=Parts)
     session_parts: Parts = attrs.field(factory=Parts)
     _is_watching_detachment: bool = False
+
+    @property
+    def has_unflushed_events(self) -> bool:
+        """Whether an aggregate has collected events since the last flush."""
+        return self.stack is not None and bool(self.stack.unflushed)
 
     def adopt(self, session: Session) -> None:
         """Observe the aggregates that were in the session before it had an outbox."""
@@ -223,37 +229,25 @@ class SessionWork:
         self.waiting.pop(state, None)
         self.protection.release(state)
         if self.stack is not None:
-            is_changed = _is_changed(state, cascade="expunge")
+            is_changed = _is_changed(state)
             self.stack.leave(state, is_changed=is_changed)
             # Expunging a change discards it on purpose. An event alone looks as if it was flushed.
             is_dropped = not is_changed and self.stack.write_of(state) is None
             if is_dropped and self.unstored_events.may_exist and has_collected(aggregate):
                 unstored.watch_detached(aggregate)
 
-    def note_discarding(self, aggregate: AggregateRoot, names: Iterable[str] | None) -> None:
-        """Drop the events of changes that an expire or refresh is about to discard."""
-        state = instance_state(aggregate)
-        is_discarding = (
-            _is_changed(state, cascade="refresh-expire")
-            if names is None
-            else any(name in state.committed_state for name in names)
-        )
-        if is_discarding and self.stack is not None:
-            self.stack.discard(state)
+    def note_discard(self, discard: Discard) -> None:
+        """Drop the events of the aggregates whose unflushed changes are all discarded."""
+        if self.stack is not None:
+            removed_roots = () if self.ownership is None else self.ownership.removals.hidden
+            discard.drop_events(self.stack, removed_roots)
 
-    def note_overwritten(self, aggregate: AggregateRoot, names: Collection[str] | None) -> None:
-        """Drop the events of changes that a query has just overwritten.
-
-        ``populate_existing`` does this if no flush precedes it. Children keep their changes.
-        """
-        state = instance_state(aggregate)
-        is_overwritten = (
-            state.modified
-            if names is None
-            else any(name in state.committed_state for name in names)
-        )
-        if is_overwritten and self.stack is not None:
-            self.stack.discard(state)
+    def note_overwritten(
+        self, session: Session, state: State, names: Collection[str] | None
+    ) -> None:
+        """Record that a query has overwritten a changed root or child, without a flush before."""
+        if self.has_unflushed_events:
+            self.note_discard(Discard(session, self.covers, {state}, names, is_query=True))
 
     def note_transient(self, aggregate: AggregateRoot) -> None:
         """Stop tracking an aggregate that has become transient. It keeps its collected events."""
@@ -362,8 +356,8 @@ def _check_can_enforce(cls: type) -> None:
         )
 
 
-def _is_changed(state: State, *, cascade: str) -> bool:
-    """Return whether an aggregate or one of its children has unflushed changes."""
+def _is_changed(state: State) -> bool:
+    """Return whether an aggregate or a child that leaves with it has unflushed changes."""
     if state.modified:
         return True
-    return any(part.modified for _, _, part, _ in state.mapper.cascade_iterator(cascade, state))
+    return any(part.modified for _, _, part, _ in state.mapper.cascade_iterator("expunge", state))

@@ -1,5 +1,7 @@
-"""Expiring, refreshing or overwriting an unflushed change also discards its events."""
+"""Expiring, refreshing or overwriting all unflushed changes also discards their events."""
 
+import gc
+import sys
 from collections.abc import Callable
 
 import pytest
@@ -7,7 +9,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
 from tests.support.sqlalchemy.databases import any_shop, shop
-from tests.support.sqlalchemy.models import Order
+from tests.support.sqlalchemy.models import Line, Order
 from tests.support.sqlalchemy.shop import Shop
 
 __all__ = ["any_shop", "shop"]
@@ -52,6 +54,63 @@ def test_expiring_an_unchanged_attribute_keeps_the_event(shop: Shop) -> None:
 
     assert shop.rows() == ["order.placed", "order.paid"]
     assert shop.orders() == {"o1": (True, 2)}
+
+
+def test_refreshing_the_only_changed_child_discards_the_event(shop: Shop) -> None:
+    shop.place("o1")
+    with shop.sessions.begin() as session:
+        order = session.get_one(Order, "o1")
+        order.change_quantity(7)
+        session.refresh(order.lines[0])
+
+    assert shop.rows() == ["order.placed"]
+
+
+OTHER_CHANGES: dict[str, Callable[[Session, Order, Line], object]] = {
+    "changed child": lambda _session, _order, line: setattr(line, "quantity", 7),
+    "new child": lambda session, order, _line: session.add(Line(id="new", order_id=order.id)),
+    "deleted child": lambda session, _order, line: session.delete(line),
+    "deleted root": lambda session, order, _line: session.delete(order),
+}
+
+
+@pytest.mark.parametrize("name", OTHER_CHANGES)
+def test_a_change_that_no_loaded_list_shows_keeps_the_event(shop: Shop, name: str) -> None:
+    shop.place("o1")
+    with shop.sessions(autoflush=False) as session:
+        order = session.get_one(Order, "o1")
+        line = session.get_one(Line, "o1-1")
+        order.pay()
+        OTHER_CHANGES[name](session, order, line)
+        session.refresh(order)
+        session.commit()
+
+    assert shop.rows() == ["order.placed", "order.paid"]
+
+
+def test_discarding_a_change_takes_as_many_calls_among_many_changed_aggregates(shop: Shop) -> None:
+    order_ids = [f"o{number}" for number in range(30)]
+    shop.place(*order_ids)
+
+    def count_calls(order_count: int) -> int:
+        calls: list[None] = []
+        with shop.sessions(autoflush=False) as session:
+            orders = [session.get_one(Order, order_id) for order_id in order_ids[:order_count]]
+            for order in orders:
+                order.change_quantity(7)
+            session.expire(orders[0].lines[0])  # looks up each changed child for the first time
+            previous = sys.getprofile()
+            gc.disable()  # a collection would call finalizers
+            sys.setprofile(lambda *_: calls.append(None))
+            try:
+                session.expire(orders[1].lines[0])
+            finally:
+                sys.setprofile(previous)
+                gc.enable()
+            session.rollback()
+        return len(calls)
+
+    assert count_calls(2) >= count_calls(30)
 
 
 def select_anew(session: Session) -> None:
