@@ -501,6 +501,8 @@ def discard_some_changes(program):
     program.run_on_mapped(call)
     if not chosen or not discarded.issuperset(chosen):
         program.state.events.append(event)
+    if "new line" in chosen and "selectinload" in call:  # that list lacks the unflushed line
+        _flush_and_reload(program, variable)
 
 
 def nest(program):
