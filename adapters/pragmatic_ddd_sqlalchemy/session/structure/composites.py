@@ -26,8 +26,11 @@ def is_modified(instance: object, *, include_collections: bool = True) -> bool:
     mapper = object_mapper(instance)
     keys = mapper.column_attrs.keys()
     keys += [link.key for link in mapper.relationships if include_collections or not link.uselist]
-    return attributes.instance_state(instance).modified and any(
-        attributes.get_history(instance, key, PassiveFlag.NO_CHANGE).has_changes() for key in keys
+    # Only these can have changed. A computed discriminator is a column without an attribute.
+    assigned = attributes.instance_state(instance).committed_state.keys() & keys
+    return any(
+        attributes.get_history(instance, key, PassiveFlag.NO_CHANGE).has_changes()
+        for key in assigned
     )
 
 

@@ -62,3 +62,34 @@ def test_it_is_reported_if_it_is_never_none(annotation, factory, options, caplog
     assert ["Order.address is optional" in message for message in caplog.messages] == [
         True
     ] * is_wrong
+
+
+def test_the_search_for_changes_skips_a_computed_discriminator():
+    class Base(orm.DeclarativeBase):
+        pass
+
+    class Customer(Base, AggregateRoot, name="composites.customer"):
+        __tablename__ = "customers"
+        id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+        kind = orm.mapped_column(sa.String(20))
+        __mapper_args__ = {  # noqa: RUF012  # SQLAlchemy reads it
+            "polymorphic_on": sa.case((kind == "company", "company"), else_="person"),
+            "polymorphic_identity": "person",
+        }
+
+    class Company(Customer):
+        vat_number: orm.Mapped[str | None]
+        __mapper_args__ = {"polymorphic_identity": "company"}  # noqa: RUF012  # as above
+
+    engine = sa.create_engine("sqlite://")
+    app = Application.service("shop", engine, metadata=Base.metadata, roles=[])
+    Customer.__table__.create(engine)
+    with app.session() as session:
+        session.add(Company(id=1, kind="company"))
+        session.commit()
+        session.get_one(Customer, 1).vat_number = "DE1"
+        session.commit()
+        stored = session.scalar(sa.select(Company.vat_number))
+    engine.dispose()
+
+    assert stored == "DE1"
