@@ -54,6 +54,7 @@ from pragmatic_ddd_app.display import without_passwords
 from pragmatic_ddd_app.doctor.comparison import StoredWorkComparison
 from pragmatic_ddd_app.doctor.decoding_checks import DecodingCheck
 from pragmatic_ddd_app.doctor.destination_checks import destination_problems
+from pragmatic_ddd_app.doctor.entity_sets import entity_set_notes
 from pragmatic_ddd_app.doctor.implicit_children import implicit_child_notes
 from pragmatic_ddd_app.doctor.move_check import move_problems
 from pragmatic_ddd_app.doctor.subscriber_checks import (
@@ -198,6 +199,7 @@ class ApplicationChecks:
         for field in unmapped_aggregate_fields(self.wiring.metadata):
             yield warning(field.problem, field.fix)
         yield from implicit_child_notes(mappers)
+        yield from entity_set_notes(mappers)
 
     def _settings(self) -> Iterator[Problem]:
         settings, events = self.wiring.settings, self.messaging.events

@@ -59,7 +59,6 @@ from pragmatic_ddd_sqlalchemy.session.lost_events.connection_commits import (
 from pragmatic_ddd_sqlalchemy.session.state.phase import CommitPhase
 from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack
 from pragmatic_ddd_sqlalchemy.session.structure.children import ChangedRoots
-from pragmatic_ddd_sqlalchemy.session.tracking.entity_sets import warn_of_changed_hashes
 from pragmatic_ddd_sqlalchemy.session.tracking.session import OutboxSession
 from pragmatic_ddd_sqlalchemy.session.tracking.work import note_detached
 
@@ -215,10 +214,6 @@ def _use_connection(session: OutboxSession, _: SessionTransaction, connection: C
 def _after_flush(session: OutboxSession, _context: object) -> None:
     stack = session.outbox_work.stack
     if stack is not None:
-        # After a commit, the sets are loaded again, or their unit of work has ended.
-        is_final = session.expire_on_commit or session.outbox_work.protection.is_on
-        if not (is_final and stack.phase is CommitPhase.FLUSHING):
-            warn_of_changed_hashes(session)
         stack.has_flushed = True
         if session.outbox_work.has_invariants:
             note_written_columns(session, stack)

@@ -1,4 +1,4 @@
-"""A flush that generates the id of an entity in a mapped set is reported."""
+"""A flush can change the hash of an entity in a mapped set, which only ``doctor`` notes."""
 
 import pytest
 import sqlalchemy as sa
@@ -6,7 +6,7 @@ from sqlalchemy import orm
 
 from pragmatic_ddd import AggregateRoot, Entity
 from pragmatic_ddd_app import Application, Versioned
-from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
+from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS
 
 
 class Base(orm.DeclarativeBase):
@@ -25,22 +25,26 @@ class Note(Base, Entity):
     story_id = orm.mapped_column(sa.ForeignKey("stories.id"))
 
 
+class Label(Base, Entity):
+    __tablename__ = "labels"
+    id: orm.Mapped[str] = orm.mapped_column(primary_key=True)
+    story_id = orm.mapped_column(sa.ForeignKey("stories.id"))
+
+
 class Story(Base, Versioned, AggregateRoot, name="sets.story"):
     __tablename__ = "stories"
     tasks: orm.Mapped[set[Task]] = orm.relationship(cascade="all, delete-orphan")
     notes: orm.Mapped[set[Note]] = orm.relationship(cascade="all, delete-orphan")
+    labels: orm.Mapped[set[Label]] = orm.relationship(cascade="all, delete-orphan")
 
 
 @pytest.fixture
 def app(tmp_path, caplog):
     engine = sa.create_engine(f"sqlite:///{tmp_path}/sets.db")
-    metadata = sa.MetaData()
-    app = Application.service("sets", engine, metadata=metadata, roles=[])
-    metadata.create_all(engine)
+    app = Application.service("sets", engine, metadata=Base.metadata, roles=[])
     Base.metadata.create_all(engine)
     with app.session() as session, session.begin():
         session.add(Story(id=1))
-    misuse.logged_at.clear()
     caplog.clear()
     yield app
     app.shutdown()
@@ -56,17 +60,21 @@ def count(app, cls):
         return session.scalar(sa.select(sa.func.count(cls.id)))
 
 
-@pytest.mark.parametrize("is_new", [False, True])
-def test_a_set_that_cannot_find_a_member_is_reported_once(app, caplog, is_new):
-    with app.unit_of_work() as work:
-        story = Story() if is_new else work.get(Story, 1)
-        work.add(story)
-        for _ in range(2):
-            story.tasks.add(Task())
-            work.session.flush()
+def test_adding_an_entity_logs_no_warning(app, caplog):
+    with app.session() as session:
+        story = session.get(Story, 1)
+        story.tasks.add(Task())
+        session.flush()
+        session.commit()
 
-    assert codes(caplog) == ["set-member-hash-changed"]
-    assert "Story.tasks" in caplog.text
+    assert (count(app, Task), codes(caplog)) == (1, [])
+
+
+def test_doctor_notes_the_set_whose_hashes_can_change(app):
+    results = app.run_checks(skip=[check for check in CHECKS if check != "aggregates"])
+
+    (note,) = [note for result in results for note in result.notes]
+    assert note.problem.startswith("Story.tasks is a set")
 
 
 @pytest.mark.parametrize(("name", "create"), [("tasks", lambda: Task(id=7)), ("notes", Note)])
@@ -80,25 +88,6 @@ def test_a_stable_hash_lets_a_child_be_discarded(app, caplog, name, create):
         work.commit()
 
     assert (count(app, type(child)), codes(caplog)) == (0, [])
-
-
-def test_ids_that_only_the_commit_generates_are_not_reported(app, caplog):
-    with app.unit_of_work() as work:
-        work.get(Story, 1).tasks.add(Task())
-        work.commit()
-
-    assert (count(app, Task), codes(caplog)) == (1, [])
-
-
-@pytest.mark.parametrize("expires", [False, True])
-def test_they_are_reported_if_a_plain_session_keeps_the_set(app, caplog, expires):
-    with app.session() as session:
-        session.expire_on_commit = expires
-        story = session.get(Story, 1)
-        story.tasks.add(Task())
-        session.commit()
-
-    assert codes(caplog) == ([] if expires else ["set-member-hash-changed"])
 
 
 def test_an_intersection_with_another_set_keeps_the_new_children(app):
