@@ -8,6 +8,7 @@ import asyncio
 import contextlib
 import functools
 import logging
+import re
 import threading
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
@@ -52,7 +53,7 @@ _IN_OTHER_SESSION = (
     "call commit() or rollback(), or give the container the library's session. In dishka, "
     "declare its key with from_context(..., override=True)"
 )
-_REPORT_SECONDS = 60  # the writes may be lost each time, or the caller may commit them later
+_ENDS_TRANSACTION = re.compile(r"\s*(COMMIT|ROLLBACK)(\s+WORK)?[\s;]*$", re.IGNORECASE)
 
 _current: ContextVar["_Attempt | None"] = ContextVar("leftovers", default=None)
 
@@ -129,11 +130,11 @@ class Leftovers:
                 f"app.execute does not commit: {_FIX_FOR_COMMAND}"
             )
         elif self.uses_punq and problem == _IN_OTHER_SESSION:
-            subject = (self.kind, self.subscriber)
-            misuse.once("uncommitted-service-session", *subject, every=_REPORT_SECONDS).warn(
-                f"{self.kind} {self.subscriber!r} left uncommitted writes in a session that the "
-                f"library does not commit: {FIX_FOR_FACTORY}. If the service needs its own "
-                "session, call commit() or rollback()"
+            # The caller may still commit that session, or the driver may have done so.
+            misuse.once("uncommitted-service-session", self.kind, self.subscriber).warn(
+                f"{self.kind} {self.subscriber!r} left writes that may not be stored, in a session "
+                f"that the library does not commit: {FIX_FOR_FACTORY}. If the service needs its "
+                "own session, call commit() or rollback()"
             )
         else:
             _logger.error(problem, self.kind, self.subscriber)
@@ -173,7 +174,14 @@ class _Transaction:
 
     def watch(self, connection: sa.Connection) -> None:
         def note(_connection: object, _cursor: object, statement: str, *_: object) -> None:
-            self.has_written = self.has_written or WRITES.match(statement) is not None
+            if WRITES.match(statement):
+                self.has_written = True
+            elif _ENDS_TRANSACTION.match(statement):
+                end_transaction()
+
+        def end_transaction(*_: object) -> None:
+            """The session does not notice if a statement or its connection does this."""
+            self.has_written = False
 
         before_savepoints: list[bool] = []
 
@@ -185,6 +193,7 @@ class _Transaction:
 
         listeners: dict[ConnectionEvent, Callable[..., Any]] = {
             "after_cursor_execute": note,
+            "commit": end_transaction,
             "savepoint": lambda *_: before_savepoints.append(self.has_written),
             "release_savepoint": end_savepoint,
             "rollback_savepoint": roll_back_savepoint,

@@ -43,6 +43,16 @@ def pack_and_commit(parcels: Parcels):
     parcels.session.commit()
 
 
+def pack_and_commit_the_connection(parcels: Parcels):
+    pack_and_flush(parcels)
+    parcels.session.connection().commit()
+
+
+def pack_and_commit_in_sql(parcels: Parcels):
+    pack_and_flush(parcels)
+    parcels.session.execute(sa.text("COMMIT"))
+
+
 def only_read(parcels: Parcels):
     parcels.session.scalars(sa.select(Parcel)).all()
 
@@ -120,12 +130,31 @@ def test_the_lost_write_of_an_async_command_is_reported(engine, caplog):
     assert codes(caplog) == [_CODE]
 
 
-@pytest.mark.parametrize(("command", "stored"), [(pack_and_commit, [0]), (only_read, [])])
+@pytest.mark.parametrize(
+    ("command", "stored"),
+    [
+        (pack_and_commit, [0]),
+        (pack_and_commit_the_connection, [0]),
+        (pack_and_commit_in_sql, [0]),
+        (only_read, []),
+    ],
+)
 def test_a_service_may_use_a_session_of_its_own(engine, container, caplog, command, stored):
     an_app(engine, container=container, roles=[]).execute(command)
 
     assert stored_cents(engine) == stored
     assert codes(caplog) == []
+
+
+def test_a_session_that_the_caller_commits_is_reported_only_once(engine, container, caplog):
+    app = an_app(engine, container=container, roles=[])
+    for _ in range(2):
+        app.execute(pack)
+        container.resolve(orm.Session).commit()
+        for logged_at in misuse.logged_at.values():
+            logged_at[0] -= 3600  # an hour passes
+
+    assert codes(caplog) == [_CODE]
 
 
 def test_an_abandoned_session_returns_its_connection_during_the_call(engine, container):
