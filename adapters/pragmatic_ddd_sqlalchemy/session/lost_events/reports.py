@@ -26,6 +26,11 @@ def register_outbox(engine: sa.Engine, *, strict: bool) -> None:
     _outboxes[engine.dialect] = _location(engine.url), strict or was_strict
 
 
+def has_any_outbox() -> bool:
+    """Return whether this process has created an outbox for an engine that still exists."""
+    return bool(_outboxes)
+
+
 def strictness_of(engine: sa.Engine) -> bool | None:
     """Return whether the outbox in the engine's database is strict; ``None`` if it has none."""
     if engine.dialect in _outboxes:

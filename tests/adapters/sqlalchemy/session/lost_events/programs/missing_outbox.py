@@ -1,0 +1,139 @@
+"""Scripts that import only the models. They need a process that has never created an outbox."""
+
+import gc
+import json
+import logging
+import logging.handlers
+
+import sqlalchemy as sa
+from sqlalchemy import orm
+
+from pragmatic_ddd import AggregateRoot, DomainEvent
+from pragmatic_ddd_sqlalchemy import outbox_message
+
+
+class Base(orm.DeclarativeBase):
+    id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+
+
+class Changed(DomainEvent, name="script.order.changed"):
+    pass
+
+
+class Line(Base):
+    __tablename__ = "lines"
+    order_id = orm.mapped_column(sa.ForeignKey("orders.id"))
+
+
+class Order(Base, AggregateRoot, name="script.order"):
+    __tablename__ = "orders"
+    lines = orm.relationship(Line)
+
+
+def _with_event(order):
+    order.collect_event(Changed(aggregate_id=str(order.id)))
+    return order
+
+
+def _add_line(session):
+    order = _with_event(session.get_one(Order, 1))
+    session.add(Line(order_id=order.id))
+    return order
+
+
+def change_children(session):
+    for _ in range(2):
+        _add_line(session)
+        session.commit()
+
+
+def insert(session):
+    session.add(_with_event(Order(id=2)))
+    session.commit()
+
+
+def release_a_savepoint(session):
+    with session.begin_nested():
+        _add_line(session)
+    session.commit()
+
+
+def use_a_connection(session):
+    with session.bind.begin() as connection, orm.Session(connection) as joined:
+        change_children(joined)
+
+
+def take_the_events(session):
+    order = _add_line(session)
+    session.commit()
+    session.close()
+    order.clear_work_unit_state()
+
+
+def opt_out(session):
+    session.info["pragmatic_ddd.handles_events"] = True
+    change_children(session)
+
+
+def roll_back(session):
+    _add_line(session)
+    session.flush()
+    session.rollback()
+    session.commit()
+
+
+def roll_back_a_savepoint(session):
+    savepoint = session.begin_nested()
+    with session.begin_nested():
+        _add_line(session)
+    savepoint.rollback()
+    session.commit()
+
+
+def fail_the_check(session):
+    """The transaction of the connection's owner must survive."""
+
+    def break_catalog_query(_connection, _cursor, statement, parameters, *_):
+        if any(word in statement for word in ("pg_catalog", "sqlite_master")):
+            return "SELECT missing_column", ()
+        return statement, parameters
+
+    count_lines = sa.select(sa.func.count(Line.id))
+    lines_before = session.scalar(count_lines)
+    session.close()
+    sa.event.listen(session.bind, "before_cursor_execute", break_catalog_query, retval=True)
+    use_a_connection(session)
+    assert session.scalar(count_lines) == lines_before + 2
+
+
+def print_warning_codes(url, script_names):
+    """Run each script on its own engine. Then hold an aggregate with events until the exit."""
+    log = logging.handlers.BufferingHandler(100)
+    logging.getLogger().addHandler(log)
+
+    def codes_of(script):
+        log.flush()
+        engine = sa.create_engine(url)
+        with orm.Session(engine) as session:
+            script(session)
+        engine.dispose()
+        gc.collect()
+        return [record.pragmatic_ddd_code for record in log.buffer]
+
+    engine = sa.create_engine(url)
+    Base.metadata.create_all(engine)
+    with engine.begin() as connection:
+        connection.execute(sa.insert(Order).values(id=1))
+    codes = {"without_table": codes_of(change_children)}
+    outbox_message.create(engine)
+    codes |= {name: codes_of(globals()[name]) for name in script_names}
+    print(json.dumps(codes))
+
+    logging.getLogger().addHandler(logging.StreamHandler())
+    with orm.Session(engine) as session:
+        _held.append(_add_line(session))
+        session.commit()
+    engine.dispose()
+
+
+_held = []

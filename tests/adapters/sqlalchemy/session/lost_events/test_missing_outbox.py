@@ -1,0 +1,40 @@
+"""A process without an outbox warns if it loses events in a database that has one."""
+
+import json
+
+import pytest
+
+from tests.support.databases import own_database
+from tests.support.script import run_program
+
+_PROGRAM = "tests.adapters.sqlalchemy.session.lost_events.programs.missing_outbox"
+_LOSING = ["change_children", "insert", "release_a_savepoint", "use_a_connection"]
+_QUIET = ["take_the_events", "opt_out", "roll_back", "roll_back_a_savepoint", "fail_the_check"]
+
+
+@pytest.fixture(
+    scope="module",
+    params=[
+        pytest.param("sqlite", marks=pytest.mark.extended),
+        pytest.param("postgresql", marks=pytest.mark.service("postgresql")),
+    ],
+)
+def finished(request, tmp_path_factory):
+    with own_database(request.param, tmp_path_factory.mktemp("scripts")) as url:
+        done = run_program(f"{_PROGRAM}:print_warning_codes", url, [*_LOSING, *_QUIET])
+    assert done.returncode == 0, done.stderr
+    return done
+
+
+@pytest.mark.parametrize("script", _LOSING)
+def test_a_script_that_loses_events_warns_once(finished, script):
+    assert json.loads(finished.stdout)[script] == ["application-not-created"]
+
+
+@pytest.mark.parametrize("script", ["without_table", *_QUIET])
+def test_other_scripts_log_nothing(finished, script):
+    assert json.loads(finished.stdout)[script] == []
+
+
+def test_an_aggregate_that_is_still_held_is_reported_at_the_exit(finished):
+    assert "events of Order" in finished.stderr
