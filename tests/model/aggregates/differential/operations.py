@@ -218,7 +218,8 @@ def bypass_list(program):
         prepare_to_share(program, source)
         move = f"{target}.lines.append({source}.pop({index}))"
         program.run(f'{child}.order_id = "{program.value(target).id}"', on_plain=move)
-    if program.random.random() < 0.5 and _can_reload(program):
+    # As in SQLAlchemy, a savepoint's rollback would leave the reloaded list without the child.
+    if program.random.random() < 0.5 and _can_reload(program) and program.depth == 0:
         program.run_on_mapped("session.flush()")
         program.run_on_mapped("session.expire_all()")
     else:
