@@ -20,12 +20,14 @@ class ApplicationEncoding(EventEncoding):
     Attributes:
         event_names: The stable names of the application's events.
         read_events: The classes that it reads itself. It grows as subscribers are declared.
+        has_custom_serializer: Whether the program has given the serializer.
         size_remedy: How to send a larger event.
         check: Raises ``EventSerializationError`` for a message that cannot be sent, and may warn.
     """
 
     event_names: frozenset[str]
     read_events: Container[type[DomainEvent]] = attrs.field(default=(), eq=False)
+    has_custom_serializer: bool = False
     size_remedy: str
     check: Callable[[OutboxMessage], None] | None = None
 
@@ -34,6 +36,8 @@ class ApplicationEncoding(EventEncoding):
         if event.event_type not in self.event_names:
             advice = unlisted_event_advice(type(event))
             reason = f"{advice}. If it has a subscriber, pass its router in routers=[...] instead"
+            if self.has_custom_serializer:
+                reason += ". Your serializer's EventTypeRegistry must list it too"
             raise EventSerializationError(event.event_type, "", reason)
         token = is_read_here.set(type(event) in self.read_events)
         try:

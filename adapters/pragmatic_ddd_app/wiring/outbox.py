@@ -201,6 +201,7 @@ class Wiring:
             largest_payload_bytes=limit,
             event_names=frozenset(event.event_type for event in self.messaging.events),
             read_events=self.messaging.read_events,
+            has_custom_serializer=self.messaging.has_custom_serializer,
             size_remedy=remedy,
             check=functools.partial(self._check_message, checks) if checks else None,
         )

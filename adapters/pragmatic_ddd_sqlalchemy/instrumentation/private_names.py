@@ -32,6 +32,9 @@ PRIVATE_NAMES = (
     # refused command, and to discard an assigned version.
     "InstanceState.committed_state",
     "InstanceState.expired_attributes",
+    # With Session._deleted, they list the changed objects without a copy.
+    "Session._new",
+    "Session.identity_map._modified",
     # They give an object's identity and state without loading it.
     "InstanceState.key",
     "InstanceState.obj",

@@ -10,7 +10,7 @@ from examples.broker_adapter import QueueEventManager
 from pragmatic_ddd import IUnitOfWork
 from pragmatic_ddd.application.configuration import MappingConfigurationSource
 from pragmatic_ddd.application.outbox import OutboxRelay, OutboxRelayConfig
-from pragmatic_ddd.errors import ConfigurationError, SubscriptionError
+from pragmatic_ddd.errors import ConfigurationError, EventSerializationError, SubscriptionError
 from pragmatic_ddd.ports import (
     IConfigurationSource,
     IEventManager,
@@ -324,6 +324,14 @@ def test_a_missing_dependency_of_an_adapter_is_a_configuration_error(engine, por
 
     with pytest.raises(ConfigurationError, match=r"IEventManager in ports.*ITopicResolver"):
         an_app(engine, ports=ports, topic="shop")
+
+
+def test_the_error_for_an_unlisted_event_names_the_registry_too(engine, ports):
+    ports.register(IEventSerializer, instance=OrjsonEventSerializer(EventTypeRegistry(Shipped)))
+    app = an_app(engine, ports=ports, events=[Shipped], roles=[])
+
+    with pytest.raises(EventSerializationError, match=r"events=.*EventTypeRegistry"):
+        app.execute(buy, 1)
 
 
 def test_ports_must_be_the_only_container(engine, ports):
