@@ -3,6 +3,7 @@
 import attrs
 
 from pragmatic_ddd._misuse import MisuseLog
+from pragmatic_ddd.domain import Job
 from pragmatic_ddd.ports import OutboxMessage
 from pragmatic_ddd_app.wiring.messaging import Messaging
 
@@ -25,6 +26,8 @@ class SplitTopicCheck:
         if message.aggregate_version is None or key in self._checked:
             return
         self._checked.add(key)
+        if self._is_job(message.event_type):  # it has its own subscriber, and often its own topic
+            return
         topic = self._ordered_topic(message.event_type)
         if topic is None:
             return
@@ -41,6 +44,10 @@ class SplitTopicCheck:
                 message.event_type,
                 topic,
             )
+
+    def _is_job(self, event_type: str) -> bool:
+        jobs = (event for event in self.messaging.events if issubclass(event, Job))
+        return any(job.event_type == event_type for job in jobs)
 
     def _ordered_topic(self, event_type: str) -> str | None:
         """Return the event's topic, unless it has a foreign format and so other readers."""

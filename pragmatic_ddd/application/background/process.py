@@ -159,7 +159,10 @@ def _clear_caches() -> None:
 
 
 def _clear_if_cache(member: object) -> None:
-    """Spare a function that uses its cache to run only once, because a later hook may call it."""
+    """Clear a cached function, unless it holds a singleton or registers process-wide listeners.
+
+    Those have no parameters, and an exit hook that runs later must not create them again.
+    """
     # Not isinstance(), which would evaluate a proxy such as Flask's current_app.
     if type(member) is not _CACHED_FUNCTION or not member.cache_info().currsize:
         return
@@ -167,7 +170,8 @@ def _clear_if_cache(member: object) -> None:
     if code is None:
         return
     has_parameters = bool(code.co_argcount or code.co_kwonlyargcount)
-    if has_parameters or isinstance(member(), Sequence):  # a sequence is a result, not a singleton
+    # A list of mapped classes or relationships is a cached result too. The call only reads it.
+    if has_parameters or isinstance(member(), Sequence):
         member.cache_clear()
 
 

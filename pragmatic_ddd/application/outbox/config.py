@@ -231,7 +231,7 @@ class EagerPoolConfig:
         workers: The number of threads that send concurrently, each for one aggregate at a time.
         queue_size: The maximum number of messages in memory. Any excess is left to the relay.
         queue_bytes: Once the payloads in memory reach this size, new ones are left to the relay.
-        shutdown_timeout: How long ``shutdown`` keeps sending queued messages.
+        shutdown_timeout: How long ``shutdown`` keeps sending the events of this process.
     """
 
     workers: int = _count(4, 256)

@@ -1,4 +1,4 @@
-"""Shows the eager publisher whether the relay of its process keeps up."""
+"""Shows the eager publisher whether the relay of its process keeps up, and when it has finished."""
 
 import datetime as dt
 import math
@@ -16,10 +16,13 @@ class RelayProgress:
     """Shared by the relay and the eager publisher. It has no lock, because of signal handlers.
 
     Attributes:
+        drained_at: The monotonic time at the start of the last round that found nothing to send.
         is_stopping: Whether the relay was asked to stop.
     """
 
+    drained_at: float = -math.inf
     is_stopping: bool = False
+    _round_began_at: float = attrs.field(default=-math.inf, init=False)
     # The monotonic time until which the eager publisher needs frequent rounds.
     _polls_until: float = attrs.field(default=-math.inf, init=False)
     # When the first round began that has not yet been followed by a batch with capacity to spare.
@@ -27,7 +30,12 @@ class RelayProgress:
 
     def begin_round(self) -> None:
         """Record that the relay is working."""
-        self._busy_since = min(self._busy_since, time.monotonic())
+        self._round_began_at = time.monotonic()
+        self._busy_since = min(self._busy_since, self._round_began_at)
+
+    def record_drained(self) -> None:
+        """Record that the current round has found nothing more that it may send."""
+        self.drained_at = self._round_began_at
 
     def end_round(self, *, is_full: bool) -> None:
         """Record a successful round. Unless its batch was full, the relay has caught up."""

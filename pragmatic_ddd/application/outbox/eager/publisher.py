@@ -227,9 +227,7 @@ class EagerOutboxPublisher:
                 self._queue.unreserve(token)
             return
         if self._handover is not None:
-            unclaimed_ids = [message.id for message in stored if message.claim is None]
-            if unclaimed_ids:
-                self._handover.remember(unclaimed_ids)
+            self._handover.remember([message.id for message in stored if message.claim is None])
         if token is None and self.health.is_away:  # a broker outage
             self._leave_to_relay(len(stored))
             return
@@ -307,6 +305,7 @@ class EagerOutboxPublisher:
         if relay is None or internals is None:
             return None
         return RelayHandover(
+            relay=relay,
             has_sendable=internals.has_sendable,
             can_relay_send=lambda: self._can_relay_send(relay),
             wake_relay=self._wake_relay,
@@ -355,7 +354,12 @@ class EagerOutboxPublisher:
             # Owned rows are rejected only during shutdown or after their grace period, too late
             # for the coordinator. If this release fails, their claims expire with the grace period.
             self._limited_store.release(owned)
+            self._note_released(owned)
         self._leave_to_relay(len(stored))
+
+    def _note_released(self, claims: Sequence[ClaimedMessage]) -> None:
+        if self._handover is not None:
+            self._handover.remember([claimed.id for claimed in claims])
 
     def _leave_to_relay(self, count: int) -> None:
         record_metric(self.metrics.left_to_relay, count)
@@ -435,6 +439,7 @@ class EagerOutboxPublisher:
             health=self.health,
             metrics=self.metrics,
             leave_to_relay=self._leave_to_relay,
+            note_released=self._note_released,
             wake_relay=self._wake_relay,
         )
 
@@ -561,6 +566,7 @@ class Coordinator:
         health: Suspends claiming while the broker is unavailable.
         metrics: Counts results and errors.
         leave_to_relay: Counts abandoned messages, and wakes the relay. Never raises.
+        note_released: Lets a shutdown wait for the relay to send the messages that were claimed.
         wake_relay: Called when a retry is scheduled, or a lane ends. Never raises.
     """
 
@@ -571,6 +577,7 @@ class Coordinator:
     health: BrokerHealth
     metrics: IEventMetrics
     leave_to_relay: Callable[[int], None]
+    note_released: Callable[[Sequence[ClaimedMessage]], None]
     wake_relay: Callable[[], None]
     _unwritten: BatchResults = attrs.field(factory=BatchResults, init=False)
     _finished: list[FinishedLane] = attrs.field(factory=list, init=False)
@@ -612,9 +619,10 @@ class Coordinator:
         self._resolve_doubts()
         self._unwritten.write(self.store, self.metrics, PublishPath.EAGER)
         recorded, self._finished = self._finished, []
-        untried = sum(len(finished_lane.outcome.untried) for finished_lane in recorded)
+        untried = [claim for finished_lane in recorded for claim in finished_lane.outcome.untried]
         if untried:
-            self.leave_to_relay(untried)
+            self.note_released(untried)
+            self.leave_to_relay(len(untried))
         elif any(finished_lane.outcome.failed for finished_lane in recorded):
             self.wake_relay()
         self._release(
@@ -706,9 +714,9 @@ class Coordinator:
         """Leave messages to the relay, releasing the owned ones in one statement."""
         if not abandoned:
             return
-        self._unwritten.untried += [
-            stored.claim for stored in abandoned if stored.claim is not None
-        ]
+        owned = [stored.claim for stored in abandoned if stored.claim is not None]
+        self._unwritten.untried += owned
+        self.note_released(owned)
         try:
             self._unwritten.write(self.store, self.metrics, PublishPath.EAGER)
         finally:  # a failed release is retried with the next results

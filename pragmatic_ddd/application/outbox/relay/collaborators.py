@@ -23,7 +23,7 @@ class RelayCollaborators:
         has_backlog: Returns whether a new message would wait anyway, which suspends
             ``polls_sooner``. Wake the relay when that ends.
         new_copier: Lets ``run`` bypass the event manager where the database can copy the rows.
-        progress: Where the relay reports whether it keeps up.
+        progress: Where the relay reports whether it keeps up, and that it has drained the outbox.
     """
 
     checks_subscribers: bool = True

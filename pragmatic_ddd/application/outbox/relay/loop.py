@@ -182,6 +182,7 @@ class OutboxRelay:
                     # 1. Claim due rows: unclaimed ones, retries, and those whose owner has crashed.
                     batch = self._steps.claim()
                     if batch is None:
+                        progress.record_drained()
                         summary = _EMPTY_ROUND
                     else:
                         # 2. Send each aggregate's messages in order, up to its first failure.
@@ -403,6 +404,7 @@ class OutboxRelay:
             has_due_rows = copies.copier.has_due_rows()
             self._heartbeat.claim_succeeded()
             if not has_due_rows:
+                progress.record_drained()
                 delay = self._after_round(_EMPTY_ROUND)
                 progress.end_round(is_full=False)
                 return delay
@@ -420,6 +422,7 @@ class OutboxRelay:
         if copied.is_full:
             self._expects_rows = True
             return copies.remaining_pause()
+        progress.record_drained()
         return self._pace.delay_until(copied.next_in)
 
     def _after_round(self, summary: RelayRound) -> dt.timedelta:

@@ -7,6 +7,7 @@ import pytest
 
 from pragmatic_ddd.ports.outbox_message import Delivered, FailedTry
 from pragmatic_ddd_sqlalchemy.store.internals import StoreInternals
+from tests.adapters.app import shop
 from tests.adapters.app.runtime.test_bulks import bulk, commit, eager_of
 from tests.support.durable.service import (
     HOUR,
@@ -44,6 +45,25 @@ def test_it_sends_the_commits_that_did_not_fit_the_queue(new_engine, database):
     assert not unsent(database)
 
 
+def test_it_sends_the_rows_that_were_claimed_on_insert_and_then_released(tmp_path):
+    # The only worker is too slow for the grace period, so it releases the later rows.
+    settings = SETTINGS | {
+        "outbox.eager.workers": 1,
+        "outbox.grace": "3s",
+        "event.local.longest-call": "500ms",
+    }
+    with shop.database("sqlite", tmp_path) as engine:
+        app = shop.plain_app(engine, settings=settings)
+        app.subscriber("ship", event_type=shop.Paid)(lambda _: time.sleep(0.25))
+
+        with app:
+            for order_id in range(18):
+                with app.session() as session, session.begin():
+                    session.add(shop.Order(id=order_id).pay(5))
+
+        assert set(shop.column(engine, "SELECT status FROM outbox_message")) == {"SENT"}
+
+
 def test_it_does_not_wait_while_another_writer_keeps_the_relay_busy(new_engine, database):
     importer = plain_app(new_engine(), roles=[])
     app = plain_app(new_engine(), SETTINGS)
@@ -75,6 +95,22 @@ def test_it_does_not_wait_for_a_row_behind_that_of_another_process(new_engine, d
         assert seconds_to_shut_down(app) < PATIENCE.total_seconds()
 
     assert unsent(database) == ["shared", "shared"]
+
+
+def test_it_does_not_wait_for_its_row_that_another_relay_has_claimed(new_engine, database):
+    other = plain_app(new_engine(), roles=[])
+    app = plain_app(new_engine(), SETTINGS | {"outbox.batch-size": 1})
+    may_continue = threading.Event()
+    app.subscriber("ship", event_type=Step)(lambda _: may_continue.wait(PATIENCE.total_seconds()))
+
+    with app:
+        commit(app, *bulk("order"))
+        (stolen,) = other.store.claim_pending(batch_size=1, lease=HOUR)
+        may_continue.set()
+
+        assert seconds_to_shut_down(app) < PATIENCE.total_seconds()
+
+    assert unsent(database) == [stolen.message.aggregate_id]
 
 
 def test_a_query_that_hangs_does_not_outlast_the_timeout(new_engine, monkeypatch):

@@ -3,6 +3,7 @@
 import pytest
 import sqlalchemy as sa
 
+from pragmatic_ddd import Job
 from pragmatic_ddd.ports import ITopicResolver
 from tests.adapters.app.shop import Base, Order, Paid, Shipped, an_app, column
 from tests.support import servers
@@ -56,6 +57,22 @@ def test_two_topics_for_one_aggregate_are_reported_once(new_writer, caplog):
 )
 def test_topics_that_cannot_reorder_its_events_are_not_reported(new_writer, caplog, arguments):
     pay_and_ship(new_writer(**arguments))
+
+    assert warning_codes(caplog) == []
+
+
+class Pack(Job, name="topic-check.pack"):
+    pass
+
+
+def test_a_job_that_an_aggregate_collects_may_have_its_own_topic(new_writer, caplog):
+    app = new_writer(events=[Paid, Pack], settings={"event.topic.topic-check.pack": "jobs"})
+    app.subscriber("packing", event_type=Pack)(lambda _: None)
+    order = Order(id=1).pay(5)
+    order.collect_event(Pack(aggregate_id=1))
+
+    with app.session() as session, session.begin():
+        session.add(order)
 
     assert warning_codes(caplog) == []
 
