@@ -277,7 +277,7 @@ class DestinationGate:
                 "this process has no broker, but takes over table %s from %s, whose consumers "
                 "will miss its events. If it has lost its broker or event manager, stop and "
                 "correct it, and recover those events with `pragmatic-ddd resend --since TIME`, "
-                "from the time of this warning. To remove the broker without this warning, set "
+                "from before the oldest of them. To remove the broker without this warning, set "
                 "outbox.previous-destination to %s for one deploy",
                 self._table,
                 broker,
