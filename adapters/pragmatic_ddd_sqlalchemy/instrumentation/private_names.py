@@ -46,7 +46,7 @@ PRIVATE_NAMES = (
     "InstanceState.manager",
     "InstrumentedAttribute.impl.is_equal",
     # It replaces a handler's stale connection without a rollback, which would discard pending
-    # objects.
+    # objects. It also gives a committed transaction's connection, to look for an outbox table.
     "SessionTransaction._connections",
     # They let a program add an object again after a query has deleted it.
     "Session._autoflush",

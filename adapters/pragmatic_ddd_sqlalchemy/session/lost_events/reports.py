@@ -1,7 +1,6 @@
 """Reports a commit that does not store its events: with an error if the outbox is strict."""
 
 from collections.abc import Sequence
-from weakref import WeakKeyDictionary
 
 import sqlalchemy as sa
 
@@ -10,34 +9,26 @@ from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.backends.selection import find_backend
 from pragmatic_ddd_sqlalchemy.connections.engine import database_of
+from pragmatic_ddd_sqlalchemy.session.lost_events import outboxes
 
 _misuse = MisuseLog(__name__)
 
 _MAX_NAMES = 5
 
-# Location and strictness of each engine with an outbox. Its dialect stands for the engine, because
-# the copies made by Engine.execution_options() share it.
-_outboxes: "WeakKeyDictionary[sa.Dialect, tuple[object, bool]]" = WeakKeyDictionary()
-
 
 def register_outbox(engine: sa.Engine, *, strict: bool) -> None:
     """Record that the engine's database has an outbox. One strict outbox makes it strict."""
-    _, was_strict = _outboxes.get(engine.dialect, (None, False))
-    _outboxes[engine.dialect] = _location(engine.url), strict or was_strict
-
-
-def has_any_outbox() -> bool:
-    """Return whether this process has created an outbox for an engine that still exists."""
-    return bool(_outboxes)
+    _, was_strict = outboxes.get(engine.dialect, (None, False))
+    outboxes[engine.dialect] = _location(engine.url), strict or was_strict
 
 
 def strictness_of(engine: sa.Engine) -> bool | None:
     """Return whether the outbox in the engine's database is strict; ``None`` if it has none."""
-    if engine.dialect in _outboxes:
-        return _outboxes[engine.dialect][1]
+    if engine.dialect in outboxes:
+        return outboxes[engine.dialect][1]
     location = _location(engine.url)
     # keyrefs() is a snapshot: another thread may register an outbox meanwhile.
-    known = [_outboxes[dialect] for key in _outboxes.keyrefs() if (dialect := key())]
+    known = [outboxes[dialect] for key in outboxes.keyrefs() if (dialect := key())]
     return max((strict for other, strict in known if other == location), default=None)
 
 

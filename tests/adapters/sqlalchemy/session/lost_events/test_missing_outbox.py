@@ -8,8 +8,22 @@ from tests.support.databases import own_database
 from tests.support.script import run_program
 
 _PROGRAM = "tests.adapters.sqlalchemy.session.lost_events.programs.missing_outbox"
-_LOSING = ["change_children", "insert", "release_a_savepoint", "use_a_connection"]
-_QUIET = ["take_the_events", "opt_out", "roll_back", "roll_back_a_savepoint", "fail_the_check"]
+_LOSING = [
+    "change_children",
+    "insert",
+    "release_a_savepoint",
+    "use_a_connection",
+    "commit_while_the_pool_is_taken",
+]
+_QUIET = [
+    "take_the_events",
+    "opt_out",
+    "roll_back",
+    "roll_back_a_savepoint",
+    "fail_the_check",
+    "collect_in_a_listener",
+    "roll_back_a_fixture",
+]
 
 
 @pytest.fixture(
@@ -38,3 +52,20 @@ def test_other_scripts_log_nothing(finished, script):
 
 def test_an_aggregate_that_is_still_held_is_reported_at_the_exit(finished):
     assert "events of Order" in finished.stderr
+
+
+@pytest.mark.extended
+def test_few_aggregates_with_deferred_events_are_kept_alive():
+    done = run_program(f"{_PROGRAM}:print_deferred_survivors")
+
+    assert done.returncode == 0, done.stderr
+    assert int(done.stdout) <= 32
+    assert "events of Order" in done.stderr
+
+
+@pytest.mark.extended
+def test_the_first_event_imports_few_modules():
+    done = run_program(f"{_PROGRAM}:print_import_count_of_an_event")
+
+    assert done.returncode == 0, done.stderr
+    assert int(done.stdout) <= 10

@@ -4,6 +4,8 @@ import gc
 import json
 import logging
 import logging.handlers
+import sys
+import weakref
 
 import sqlalchemy as sa
 from sqlalchemy import orm
@@ -63,6 +65,39 @@ def use_a_connection(session):
         change_children(joined)
 
 
+def commit_while_the_pool_is_taken(session):
+    """Another thread may take the connection as soon as the session has released it."""
+    engine = sa.create_engine(session.bind.url, pool_size=1, max_overflow=0, pool_timeout=0.1)
+    taken = []
+
+    def take_connection(_session, transaction):
+        if transaction.parent is None:
+            taken.append(engine.connect())
+
+    with orm.Session(engine) as limited:
+        sa.event.listen(limited, "after_transaction_end", take_connection)
+        _add_line(limited)
+        limited.commit()
+    taken.pop().close()
+    engine.dispose()
+
+
+def collect_in_a_listener(session):
+    order = session.get_one(Order, 1)
+    event = Changed(aggregate_id="1")
+    sa.event.listen(session, "after_transaction_end", lambda *_: order.collect_event(event))
+    session.commit()
+    order.clear_work_unit_state()
+
+
+def roll_back_a_fixture(session):
+    with session.bind.connect() as connection:
+        connection.execute(sa.insert(Line))  # SQLite's driver begins only before a write
+        with orm.Session(connection, join_transaction_mode="create_savepoint") as joined:
+            change_children(joined)
+        connection.rollback()
+
+
 def take_the_events(session):
     order = _add_line(session)
     session.commit()
@@ -104,6 +139,35 @@ def fail_the_check(session):
     sa.event.listen(session.bind, "before_cursor_execute", break_catalog_query, retval=True)
     use_a_connection(session)
     assert session.scalar(count_lines) == lines_before + 2
+
+
+def print_deferred_survivors():
+    """Commit 100 aggregates whose deferred events refer to them."""
+    engine = sa.create_engine("sqlite://")
+    Base.metadata.create_all(engine)
+    outbox_message.create(engine)
+    alive = weakref.WeakValueDictionary()
+
+    def commit(order):
+        order.collect_event_later(lambda: Changed(aggregate_id=str(order.id)))
+        with orm.Session(engine) as session, session.begin():
+            session.add(order)
+        alive[id(order)] = order
+
+    for _ in range(100):
+        commit(Order())
+    engine.dispose()
+    gc.collect()
+    print(len(alive))
+
+
+def print_import_count_of_an_event():
+    order = Order(id=1)
+    with orm.Session() as session:
+        session.add(order)
+        module_count = len(sys.modules)
+        _with_event(order)
+        print(len(sys.modules) - module_count)
 
 
 def print_warning_codes(url, script_names):
