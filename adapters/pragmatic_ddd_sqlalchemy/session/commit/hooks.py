@@ -59,6 +59,7 @@ from pragmatic_ddd_sqlalchemy.session.lost_events.connection_commits import (
 from pragmatic_ddd_sqlalchemy.session.state.phase import CommitPhase
 from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack
 from pragmatic_ddd_sqlalchemy.session.structure.children import ChangedRoots
+from pragmatic_ddd_sqlalchemy.session.tracking.discards import note_flushed_parts
 from pragmatic_ddd_sqlalchemy.session.tracking.session import OutboxSession
 from pragmatic_ddd_sqlalchemy.session.tracking.work import note_detached
 
@@ -219,6 +220,7 @@ def _after_flush(session: OutboxSession, _context: object) -> None:
             note_written_columns(session, stack)
         if stack.phase is not CommitPhase.FLUSHING:  # during a commit, the writer updates it
             stack.update_status()
+            note_flushed_parts(session, stack)
 
 
 def _attach(session: OutboxSession, instance: object) -> None:

@@ -82,6 +82,7 @@ class FrameStack:
             session ends.
         status: The status that commit checks use if the session is garbage collected.
         has_flushed: Whether the session has flushed any change.
+        flush_number: The number of the latest flush, counting those that wrote nothing.
         first_frame: The index of the frame where the current unit of work began. In a joined one,
             ``has_inserted``, ``has_flushed`` and ``stored_state`` ignore what happened before.
         parts: What other modules record per transaction.
@@ -99,6 +100,7 @@ class FrameStack:
     shares: dict[RootTransaction, Transaction] = attrs.field(factory=dict)
     status: EventStatus = attrs.field(factory=EventStatus)
     has_flushed: bool = False
+    flush_number: int = 0
     first_frame: int = 0
     parts: Parts = attrs.field(factory=Parts)
 
@@ -222,7 +224,10 @@ class FrameStack:
     def note_flush(self) -> None:
         """Keep the events so far, even if a later change of their aggregate is discarded."""
         for tracked in self.unflushed:
-            tracked.flushed_count = tracked.event_count
+            event_count = tracked.event_count
+            if event_count > tracked.flushed_count:
+                tracked.settled_flush = self.flush_number
+            tracked.flushed_count = event_count
         self.unflushed.clear()
 
     def note_handler_commit(self) -> None:

@@ -4,27 +4,37 @@ Such a call drops an aggregate's unflushed events only if it discards at least o
 and leaves none, counting its children. Nothing records which change an event describes, so after a
 partial discard all events stay.
 
+A change that was flushed without an event may belong to the next event, because any lazy load can
+flush in the middle of a method. It may also be unrelated. It counts as left if the call affects
+only children, but not if the call affects the root.
+
 The rule sends no SQL, because ``expire`` must work outside a greenlet and a query may be streaming.
 It therefore misses a child that is in no loaded list and whose foreign key is expired.
 """
 
+import functools
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable
+from typing import Self
+from weakref import WeakKeyDictionary
 
 import attrs
 from sqlalchemy import inspect
 from sqlalchemy.orm import ONETOMANY, InstanceState, PassiveFlag, Session, attributes
 
+from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd_sqlalchemy.session.in_place.snapshots import mutable_attributes
 from pragmatic_ddd_sqlalchemy.session.ownership.lists import parent_mark
 from pragmatic_ddd_sqlalchemy.session.state.aliases import State
 from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack
+from pragmatic_ddd_sqlalchemy.session.state.tracked import TrackedAggregate
 from pragmatic_ddd_sqlalchemy.session.structure.children import (
     ChangedRoots,
     Relationship,
     has_children,
     holds_children,
     is_content,
+    keyless_children,
     loaded_parts,
     parent_links,
 )
@@ -33,25 +43,89 @@ _NO_LOAD = PassiveFlag.PASSIVE_NO_INITIALIZE | PassiveFlag.INCLUDE_PENDING_MUTAT
 
 
 @attrs.define(eq=False)
+class _FlushedParts:
+    """The number of the last flush that changed each root or child in one savepoint."""
+
+    flush_numbers: "WeakKeyDictionary[State, int]" = attrs.field(factory=WeakKeyDictionary)
+
+    def absorb(self, released: Self) -> None:
+        self.flush_numbers.update(released.flush_numbers)
+
+
+def note_flushed_parts(session: Session, stack: FrameStack) -> None:
+    """Record which roots and children a flush has changed. Call this in ``after_flush``."""
+    # A child without its parent's key is later found among the loaded parts, which avoids a scan.
+    search = ChangedRoots(session, may_load=False, find_holders=lambda *_: ())
+    flush_numbers = stack.top.parts[_FlushedParts].flush_numbers
+    for state in _changed_states(session, excluded=set()):
+        is_part = issubclass(state.class_, AggregateRoot) or parent_links(state.mapper)
+        if is_part and _is_written(state, session):
+            flush_numbers[state] = stack.flush_number
+            search.add(state.obj())
+    for root in search.roots:
+        flush_numbers[root] = stack.flush_number
+
+
+@attrs.define(eq=False)
+class _Holders:
+    """The parents of the children that do not hold their key, such as an order's address."""
+
+    _by_child: dict[State, set[tuple[Relationship, State]]] = attrs.field(factory=dict)
+    _searched: set[TrackedAggregate] = attrs.field(factory=set)
+    _has_scanned: bool = False
+
+    def add(self, parents: Iterable[State]) -> None:
+        for parent in parents:
+            for relationship, child in keyless_children(parent):
+                self._by_child.setdefault(child, set()).add((relationship, parent))
+
+    def find(
+        self, session: Session, stack: FrameStack, relationship: Relationship, instance: object
+    ) -> list[object]:
+        """Search the aggregates with new events first, and the whole session at most once."""
+        child = attributes.instance_state(instance)
+        if child not in self._by_child:
+            for tracked in stack.unflushed - self._searched:
+                self._searched.add(tracked)
+                self.add(loaded_parts(attributes.instance_state(tracked.aggregate)))
+        if child not in self._by_child and not self._has_scanned:
+            self._has_scanned = True
+            self.add(_states_of(session.identity_map.values()))
+        links = self._by_child.get(child, ())
+        parents = [parent.obj() for holder, parent in links if holder is relationship]
+        return [parent for parent in parents if parent is not None]
+
+
+@attrs.define(eq=False)
 class ChangedChildren:
     """The children with unflushed changes by root, which may not have loaded their lists.
 
-    Each child is looked up once between two flushes, however many aggregates are refreshed.
+    A child with an owner is looked up once between two flushes, so a later change of its foreign
+    key is missed. Each call looks up the other changed children again, and takes a set difference
+    over all changed objects. Unchanged aggregates cost nothing, except in the scan of ``holders``.
     """
 
+    holders: _Holders = attrs.field(factory=_Holders)
     _known: set[State] = attrs.field(factory=set)
     _by_root: dict[State, list[State]] = attrs.field(factory=lambda: defaultdict(list))
 
-    def of(self, root: State, session: Session) -> list[State]:
+    def of(self, root: State, search: ChangedRoots) -> list[State]:
         """Return the children that have changed, although some may have been reloaded since."""
-        search = ChangedRoots(session, may_load=False, counts_unloaded_lists=True)
-        # The public collections are copies, which would take a Python call for each object.
-        changed = (session.identity_map._modified, session._new.keys(), session._deleted.keys())  # noqa: SLF001
-        for states in changed:
-            for state in states - self._known:
+        search = ChangedRoots(
+            search.session,
+            may_load=False,
+            counts_unloaded_lists=True,
+            find_holders=search.find_holders,
+        )
+        for state in _changed_states(search.session, excluded=self._known):
+            is_child = bool(parent_links(state.mapper))
+            owners = search.roots_of(state) if is_child else set()
+            for owner in owners:
+                self._by_root[owner].append(state)
+            # The search returns only stored roots, but a list can hold a new child of a new one.
+            is_listed = state.pending and any(state.parents.values())
+            if owners or is_listed or not is_child:
                 self._known.add(state)
-                for owner in search.roots_of(state) if parent_links(state.mapper) else ():
-                    self._by_root[owner].append(state)
         return self._by_root[root]
 
 
@@ -76,16 +150,29 @@ class Discard:
 
     def drop_events(self, stack: FrameStack, removed_roots: Collection[State]) -> None:
         """Drop the unflushed events of each aggregate that loses all of its changes."""
-        search = ChangedRoots(self.session, may_load=False, counts_unloaded_lists=self.is_query)
+        holders = stack.parts[ChangedChildren].holders
+        holders.add(self.states)
+        search = ChangedRoots(
+            self.session,
+            may_load=False,
+            counts_unloaded_lists=self.is_query,
+            find_holders=functools.partial(holders.find, self.session, stack),
+        )
         losing = filter(self._loses_change, self.states)
         for root in {root for state in losing for root in search.roots_of(state)}:
-            may_drop = stack.tracked.get(root) in stack.unflushed and root not in removed_roots
-            if may_drop and not self._has_change_left(root, stack, search):
+            tracked = stack.tracked.get(root)
+            if tracked is None or tracked not in stack.unflushed or root in removed_roots:
+                continue
+            if root in self.states:
+                # This also holds for later calls, because a query overwrites one object at a time.
+                tracked.settled_flush = stack.flush_number
+            if not self._has_change_left(root, stack, search):
                 stack.discard(root)
 
     def _loses_change(self, state: State) -> bool:
-        """Count even an assignment of the same value, which a query leaves no way to recognize."""
         assigned = _assigned_names(state)
+        if not self.is_query:  # a query leaves no way to recognize an assignment of the same value
+            assigned = {name for name in assigned if _is_changed(state, name)}
         if self.names is not None:
             return not assigned.isdisjoint(self.names)
         cls: type = state.class_
@@ -96,14 +183,19 @@ class Discard:
     def _has_change_left(self, root: State, stack: FrameStack, search: ChangedRoots) -> bool:
         if self._keeps_change(root):
             return True
-        for child in filter(self._keeps_change, loaded_parts(root)):
+        parts = loaded_parts(root)
+        if _has_flushed_without_event(root, parts, stack):
+            return True
+        changed_children = stack.parts[ChangedChildren]
+        changed_children.holders.add(parts)
+        for child in filter(self._keeps_change, parts):
             owners = search.roots_of(child)
             # A new child without a key or a reference is lost with the change of its list.
             if root in owners or not (owners or child.pending):
                 return True
         if not has_children(root.mapper):
             return False
-        children = stack.parts[ChangedChildren].of(root, self.session)
+        children = changed_children.of(root, search)
         return any(root in search.roots_of(child) for child in filter(self._keeps_change, children))
 
     def _keeps_change(self, state: State) -> bool:
@@ -154,14 +246,42 @@ def expired_with(session: Session, instance: object, names: Collection[str] | No
     return {state, *(part for _, _, part, _ in cascade)}
 
 
-def _assigned_names(state: State) -> set[str]:
-    """Return the attributes that were assigned or changed in place since the last flush."""
+def _changed_states(session: Session, *, excluded: set[State]) -> list[State]:
+    # The public collections are copies, which would take a Python call for each object.
+    changed = (session.identity_map._modified, session._new.keys(), session._deleted.keys())  # noqa: SLF001
+    return [state for states in changed for state in states - excluded]
+
+
+def _is_written(state: State, session: Session) -> bool:
+    """Return whether the running flush stores a change. It has flagged those made in place."""
+    if state.key is None or state in session._deleted:  # noqa: SLF001  # the public name copies it
+        return True
+    return any(_is_changed(state, name) for name in _flagged_names(state))
+
+
+def _has_flushed_without_event(root: State, parts: Iterable[State], stack: FrameStack) -> bool:
+    """Return whether a flush has changed an aggregate without an event that describes it."""
+    settled_flush = stack.tracked[root].settled_flush
+    return any(
+        frame.parts[_FlushedParts].flush_numbers.get(part, 0) > settled_flush
+        for part in parts
+        for frame in stack.frames
+    )
+
+
+def _flagged_names(state: State) -> set[str]:
+    """Return the attributes that SQLAlchemy will compare in the next flush."""
     relationships = state.mapper.relationships
-    names = {
+    return {
         name
         for name in state.committed_state
         if name not in relationships or _is_own(relationships[name])
     }
+
+
+def _assigned_names(state: State) -> set[str]:
+    """Return the attributes that were assigned or changed in place since the last flush."""
+    names = _flagged_names(state)
     cls: type = state.class_
     mutable = mutable_attributes(cls)
     if mutable is not None:

@@ -49,6 +49,8 @@ class OutboxSession(TrackedSession):
 
     def _flush_tracked(self, objects: Sequence[Any] | None) -> None:
         stack = self.outbox_work.stack
+        if stack is not None:
+            stack.flush_number += 1
         if stack is not None and stack.unflushed and objects is None:
             stack.note_flush()
             stack.parts.pop(ChangedChildren, None)

@@ -481,10 +481,17 @@ def discard_some_changes(program):
     require(_can_reload(program))
     variable = a_root(program)
     path = f"{variable}.lines"
+    # Without this event, the changes so far could belong to the next one.
+    program.state.events.append(_collect_event(program, variable))
     program.run_on_mapped("session.flush()")
     program.children(path)
     line = bind_line(program, path)
-    # A lazy load after a change would flush it.
+    call, discarded = a_discarding_call(program, variable, line)
+    has_flushed_change = program.random.random() < 0.5
+    if has_flushed_change:
+        program.run(f"{variable}.priority += 1")
+        program.run_on_mapped("session.flush()")
+    # A lazy load would flush some of the chosen changes, and the model could not tell which.
     program.run_on_mapped(f"{variable}.priority, [line.quantity for line in {path}]")
     changes = {
         "priority": f"{variable}.priority += 1",
@@ -494,13 +501,16 @@ def discard_some_changes(program):
     if program.style.has_backrefs:  # otherwise, a reload leaves the new line without an order
         changes["new line"] = f"{path}.append({new_child(program, path)})"
     chosen = program.random.sample(list(changes), program.random.choice([0, 1, 1, 2, 2, 2]))
-    call, discarded = a_discarding_call(program, variable, line)
     for name in chosen:
         run = program.run_on_mapped if name in discarded else program.run
         run(changes[name])
     event = _collect_event(program, variable)
     program.run_on_mapped(call)
-    if not chosen or not discarded.issuperset(chosen):
+    # A query affects the root only if it overwrites one of the root's own changes.
+    is_query_for_children = "selectinload" in call and chosen == ["quantity"]
+    affects_only_children = discarded == {"quantity"} or is_query_for_children
+    is_flushed_change_left = has_flushed_change and affects_only_children
+    if not chosen or not discarded.issuperset(chosen) or is_flushed_change_left:
         program.state.events.append(event)
     if "new line" in chosen and "selectinload" in call:  # that list lacks the unflushed line
         _flush_and_reload(program, variable)

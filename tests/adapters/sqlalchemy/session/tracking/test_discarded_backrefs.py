@@ -1,5 +1,8 @@
 """A refresh leaves the other side of a two-way relationship, which may still store the change."""
 
+import gc
+import sys
+
 import pytest
 import sqlalchemy as sa
 from sqlalchemy import orm
@@ -20,6 +23,11 @@ class Tag(Base):
     __tablename__ = "tags"
 
 
+class Cover(Base):
+    __tablename__ = "covers"
+    color = orm.mapped_column(sa.String(20))
+
+
 class Section(Base):
     __tablename__ = "sections"
     post_id = orm.mapped_column(sa.ForeignKey("posts.id"))
@@ -35,6 +43,8 @@ post_tags = sa.Table(
 
 class Post(Base, Versioned, AggregateRoot, name="discards.post"):
     __tablename__ = "posts"
+    cover_id = orm.mapped_column(sa.ForeignKey("covers.id"))
+    cover = orm.relationship(Cover, cascade="all, delete-orphan", single_parent=True)
     sections = orm.relationship(Section, backref="post", cascade="all, delete-orphan")
     tags = orm.relationship(Tag, backref="posts", secondary=post_tags)
 
@@ -82,3 +92,31 @@ def test_a_discarded_removal_loses_its_event(app):
     app.execute(remove_section)
 
     assert rows_and_events(app, Section) == (1, 0)
+
+
+@pytest.mark.parametrize("refreshes_root", [False, True])
+def test_discarding_a_change_of_a_many_to_one_child_does_not_scan_the_session(app, refreshes_root):
+    with app.session() as session, session.begin():
+        session.add_all(Post(id=number, cover=Cover()) for number in range(2, 42))
+
+    def count_calls(post_count):
+        calls = []
+        with app.session() as session:
+            query = sa.select(Post).where(Post.id > 1).options(orm.selectinload(Post.cover))
+            posts = session.scalars(query.limit(post_count)).all()
+            post = posts[0]
+            post.cover.color = "red"
+            post.collect_event(Edited(aggregate_id=str(post.id)))
+            previous = sys.getprofile()
+            gc.disable()  # a collection would call finalizers
+            sys.setprofile(lambda *_: calls.append(None))
+            try:
+                session.expire(post if refreshes_root else post.cover)
+            finally:
+                sys.setprofile(previous)
+                gc.enable()
+            session.commit()
+        return len(calls)
+
+    assert count_calls(2) >= count_calls(40)
+    assert app.store.backlog().pending == 0

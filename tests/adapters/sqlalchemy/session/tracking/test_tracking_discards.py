@@ -66,6 +66,84 @@ def test_refreshing_the_only_changed_child_discards_the_event(shop: Shop) -> Non
     assert shop.rows() == ["order.placed"]
 
 
+@pytest.mark.parametrize("name", ["changed root", "changed child", "new child", "deleted child"])
+@pytest.mark.parametrize("has_event", [False, True])
+def test_a_flushed_change_without_an_event_survives_the_refresh_of_a_child(
+    shop: Shop, name: str, has_event: bool
+) -> None:
+    changes = OTHER_CHANGES | {"changed root": lambda _, order, _line: setattr(order, "paid", True)}
+    shop.place("o1")
+    with shop.sessions.begin() as session:
+        session.add(Line(id="o1-2", order_id="o1"))
+    with shop.sessions.begin() as session:
+        order = session.get_one(Order, "o1")
+        changes[name](session, order, session.get_one(Line, "o1-2"))
+        if has_event:
+            order.say_paid()
+        line = session.get_one(Line, "o1-1")  # flushes
+        line.quantity = 5
+        order.say_paid()
+        session.refresh(line)
+
+    assert shop.rows() == ["order.placed", "order.paid"]
+
+
+def test_a_flushed_change_does_not_keep_the_event_of_a_refreshed_root(shop: Shop) -> None:
+    shop.place("o1")
+    with shop.sessions.begin() as session:
+        order = session.get_one(Order, "o1")
+        order.lines[0].quantity = 5
+        session.flush()
+        order.pay()
+        session.refresh(order)
+
+    assert shop.rows() == ["order.placed"]
+
+
+def test_a_flushed_change_that_was_rolled_back_keeps_no_event(shop: Shop) -> None:
+    shop.place("o1")
+    with shop.sessions.begin() as session:
+        order = session.get_one(Order, "o1")
+        savepoint = session.begin_nested()
+        order.paid = True
+        session.flush()
+        savepoint.rollback()
+        order.change_quantity(7)
+        session.refresh(order.lines[0])
+
+    assert shop.rows() == ["order.placed"]
+
+
+@pytest.mark.parametrize("name", ["paid", "quantity"])
+def test_discarding_an_assignment_of_the_same_value_keeps_the_event(shop: Shop, name: str) -> None:
+    shop.place("o1")
+    with shop.sessions.begin() as session:
+        order = session.get_one(Order, "o1")
+        part = order if name == "paid" else order.lines[0]
+        setattr(part, name, getattr(part, name))
+        order.say_paid()
+        session.refresh(part)
+
+    assert shop.rows() == ["order.placed", "order.paid"]
+
+
+def test_a_child_that_gets_its_owner_after_another_refresh_keeps_the_event(shop: Shop) -> None:
+    shop.place("o1", "o2")
+    with shop.sessions(autoflush=False) as session:
+        order = session.get_one(Order, "o1")
+        other = session.get_one(Order, "o2")
+        line = Line(id="new")
+        session.add(line)
+        other.pay()
+        session.refresh(other)
+        line.order_id = order.id
+        order.pay()
+        session.refresh(order)
+        session.commit()
+
+    assert [place[1] for place in shop.places()[2:]] == ["o1"]
+
+
 OTHER_CHANGES: dict[str, Callable[[Session, Order, Line], object]] = {
     "changed child": lambda _session, _order, line: setattr(line, "quantity", 7),
     "new child": lambda session, order, _line: session.add(Line(id="new", order_id=order.id)),
