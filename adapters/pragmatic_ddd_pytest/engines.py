@@ -19,7 +19,7 @@ from pragmatic_ddd_pytest.joining import listening_to_sessions, sessions_redirec
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.connections.engine import accept_unprepared_sqlite, root_engine
 from pragmatic_ddd_sqlalchemy.session.commit.attachment import _ATTACHMENT, outbox_holder
-from pragmatic_ddd_sqlalchemy.session.lost_events.unattached_sessions import HANDLES_EVENTS
+from pragmatic_ddd_sqlalchemy.session.lost_events.watcher import HANDLES_EVENTS
 from pragmatic_ddd_sqlalchemy.session.tracking.session import OutboxSession
 from pragmatic_ddd_sqlalchemy.store.inserts import TableLocation
 

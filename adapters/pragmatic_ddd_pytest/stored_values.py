@@ -21,7 +21,7 @@ from pragmatic_ddd.domain.transient import UnmappedField, is_unmapped
 from pragmatic_ddd_pytest.joining import listening_to_sessions
 from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
 from pragmatic_ddd_sqlalchemy.session.in_place.fingerprints import Comparison, compare, fingerprint
-from pragmatic_ddd_sqlalchemy.session.lost_events.unattached_sessions import HANDLES_EVENTS
+from pragmatic_ddd_sqlalchemy.session.lost_events.watcher import HANDLES_EVENTS
 from pragmatic_ddd_sqlalchemy.session.structure.children import parent_links
 from pragmatic_ddd_sqlalchemy.session.structure.composites import is_modified
 from pragmatic_ddd_sqlalchemy.session.structure.unmapped_fields import installed_attributes

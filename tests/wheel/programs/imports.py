@@ -23,7 +23,7 @@ def import_for_models():
     from pragmatic_ddd_app import AggregateRoot, DomainEvent  # noqa: F401
 
     assert "pragmatic_ddd_sqlalchemy.on_import.alembic_detection" in sys.modules
-    assert "pragmatic_ddd_sqlalchemy.on_import.entity_defaults" in sys.modules
+    assert "pragmatic_ddd_sqlalchemy.on_import.entities" in sys.modules
     from pragmatic_ddd_app import Versioned  # noqa: F401
 
     assert len(_own_modules()) <= 73, len(_own_modules())

@@ -22,7 +22,7 @@ from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
 from pragmatic_ddd_sqlalchemy.instrumentation.methods import use_subclass, wrap_method
 from pragmatic_ddd_sqlalchemy.session.commit import hooks
 from pragmatic_ddd_sqlalchemy.session.lost_events.failures import watch_async_sessions
-from pragmatic_ddd_sqlalchemy.session.lost_events.unattached_sessions import HANDLES_EVENTS
+from pragmatic_ddd_sqlalchemy.session.lost_events.watcher import HANDLES_EVENTS
 from pragmatic_ddd_sqlalchemy.session.tracking.session import OutboxSession
 from pragmatic_ddd_sqlalchemy.session.tracking.work import Attachment
 

@@ -20,7 +20,7 @@ from pragmatic_ddd_sqlalchemy.connections.engine import has_single_connection, r
 from pragmatic_ddd_sqlalchemy.connections.pools import second_connection
 from pragmatic_ddd_sqlalchemy.errors import conflicts_translated, translated
 from pragmatic_ddd_sqlalchemy.session.consistency.versioning import version_key
-from pragmatic_ddd_sqlalchemy.session.lost_events.unattached_sessions import HANDLES_EVENTS
+from pragmatic_ddd_sqlalchemy.session.lost_events.watcher import HANDLES_EVENTS
 from pragmatic_ddd_sqlalchemy.session.state.aliases import Identity, State
 from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack
 from pragmatic_ddd_sqlalchemy.session.structure.children import (

@@ -10,17 +10,4 @@ Each detector covers one mistake::
 
 A session with an outbox calls its detectors itself. A detector that must see all sessions of the
 process subscribes to ``watcher``, as does the application's check for a handler's leftovers.
-
-The names below are here so that ``missing_outbox`` can use them without importing the backends.
 """
-
-from weakref import WeakKeyDictionary
-
-import sqlalchemy as sa
-
-# Key in the info of a session. With True, the program takes the events itself.
-HANDLES_EVENTS = "pragmatic_ddd.handles_events"
-
-# Location and strictness of each engine with an outbox. Its dialect stands for the engine, because
-# the copies made by Engine.execution_options() share it.
-outboxes: "WeakKeyDictionary[sa.Dialect, tuple[object, bool]]" = WeakKeyDictionary()

@@ -23,7 +23,7 @@ from sqlalchemy.orm.attributes import instance_state
 from pragmatic_ddd.domain import AggregateRoot, TriggeredEvents
 from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
 from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
-from pragmatic_ddd_sqlalchemy.session.lost_events import HANDLES_EVENTS, outboxes
+from pragmatic_ddd_sqlalchemy.session.lost_events.watcher import HANDLES_EVENTS, outboxes
 
 _logger = logging.getLogger(__name__)
 

@@ -9,7 +9,7 @@ from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.backends.selection import find_backend
 from pragmatic_ddd_sqlalchemy.connections.engine import database_of
-from pragmatic_ddd_sqlalchemy.session.lost_events import outboxes
+from pragmatic_ddd_sqlalchemy.session.lost_events.watcher import outboxes
 
 _misuse = MisuseLog(__name__)
 

@@ -15,12 +15,11 @@ from sqlalchemy.orm.attributes import instance_state
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.domain.pending import has_collected, observe_by_default
 from pragmatic_ddd_sqlalchemy.connections.engine import is_autocommit
-from pragmatic_ddd_sqlalchemy.session import lost_events
 from pragmatic_ddd_sqlalchemy.session.lost_events import watcher
 from pragmatic_ddd_sqlalchemy.session.lost_events.connection_commits import guard_connection_commit
 from pragmatic_ddd_sqlalchemy.session.lost_events.reports import report_unstored, strictness_of
+from pragmatic_ddd_sqlalchemy.session.lost_events.watcher import HANDLES_EVENTS
 
-HANDLES_EVENTS = lost_events.HANDLES_EVENTS
 _UNATTACHED_ADVICE = (
     "the session has no outbox attached. Use the Application's engine, or a sessionmaker that was "
     "passed to SqlAlchemyOutbox.attach(). If the application publishes these events itself, "

@@ -30,7 +30,7 @@ from pragmatic_ddd.domain.pending import pending_state
 from pragmatic_ddd.ports import OutboxMessage, StoredMessage
 from pragmatic_ddd.ports.timers import TimerChange
 from pragmatic_ddd_sqlalchemy.session.lost_events.failures import is_failing, watch_flask
-from pragmatic_ddd_sqlalchemy.session.lost_events.unattached_sessions import HANDLES_EVENTS
+from pragmatic_ddd_sqlalchemy.session.lost_events.watcher import HANDLES_EVENTS
 from pragmatic_ddd_sqlalchemy.session.state.aliases import State
 from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack
 

@@ -10,6 +10,7 @@ state as its first argument. If ``find`` returns ``None``, the callback is skipp
 import functools
 from collections.abc import Callable, Iterable, Sequence
 from typing import TypeVar
+from weakref import WeakKeyDictionary
 
 import sqlalchemy as sa
 from sqlalchemy.orm import InstanceState, Session, SessionTransaction
@@ -17,6 +18,14 @@ from sqlalchemy.orm import InstanceState, Session, SessionTransaction
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
 from pragmatic_ddd_sqlalchemy.instrumentation.methods import wrap_method
+
+# All detectors read these two. They are here because this module imports no back end.
+# Key in the info of a session. With True, the program takes the events itself.
+HANDLES_EVENTS = "pragmatic_ddd.handles_events"
+
+# Location and strictness of each engine with an outbox. Its dialect stands for the engine, because
+# the copies made by Engine.execution_options() share it.
+outboxes: "WeakKeyDictionary[sa.Dialect, tuple[object, bool]]" = WeakKeyDictionary()
 
 StateT = TypeVar("StateT")
 _Find = Callable[[Session], StateT | None]
