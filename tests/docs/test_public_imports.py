@@ -27,6 +27,12 @@ _MODULES_OF_A_SERVICE = {
     "pragmatic_ddd_sqlalchemy.autogenerate",
     "pragmatic_ddd_sqlalchemy.migrations",
 }
+# A composition root chooses adapters, so it imports them from their own packages.
+_ADAPTERS_OF_A_ROOT = {
+    "pragmatic_ddd_local:InMemoryEventManager",
+    "pragmatic_ddd_orjson:EventTypeRegistry",
+    "pragmatic_ddd_orjson:OrjsonEventSerializer",
+}
 
 
 @pytest.fixture(scope="module")
@@ -60,7 +66,7 @@ def test_a_service_imports_from_few_modules():
         f"{page.relative_to(ROOT)} imports {path}"
         for pattern in _FIRST_PAGES
         for page in ROOT.glob(pattern)
-        for path in _imports(page.read_text(encoding="utf-8"))
+        for path in _imports(page.read_text(encoding="utf-8")) - _ADAPTERS_OF_A_ROOT
         if path.partition(":")[0] not in _MODULES_OF_A_SERVICE
     ]
 

@@ -1,7 +1,6 @@
 """The settings of one process, from the SHOP_* environment variables that README.md lists."""
 
 import attrs
-from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_app import EnvironmentConfigurationSource, bind
 
 
@@ -22,5 +21,5 @@ def load_settings() -> Settings:
     # A deployment that has lost the variable would keep its events from the other services.
     if settings.broker_url is None and not settings.database_url.startswith("sqlite"):
         problem = "with a database server, set SHOP_BROKER_URL to the broker's URL, or to none"
-        raise ConfigurationError([problem])
+        raise ValueError(problem)
     return settings

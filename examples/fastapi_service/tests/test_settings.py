@@ -1,7 +1,6 @@
 """The environment variables."""
 
 import pytest
-from pragmatic_ddd.errors import ConfigurationError
 
 from shop.settings import load_settings
 
@@ -10,5 +9,5 @@ def test_a_deployment_must_say_whether_it_has_a_broker(monkeypatch: pytest.Monke
     monkeypatch.setenv("SHOP_DATABASE_URL", "postgresql+psycopg://database/shop")
     monkeypatch.delenv("SHOP_BROKER_URL", raising=False)
 
-    with pytest.raises(ConfigurationError, match="SHOP_BROKER_URL"):
+    with pytest.raises(ValueError, match="SHOP_BROKER_URL"):
         load_settings()

@@ -11,7 +11,7 @@ from pragmatic_ddd.errors import (
 )
 from pragmatic_ddd.ports import Delivery
 from pragmatic_ddd_app import Retry
-from pragmatic_ddd_local import InMemoryEventManager
+from pragmatic_ddd_local import ThreadPoolEventManager
 from tests.support.durable.service import (
     HOUR,
     MILLISECOND,
@@ -97,7 +97,7 @@ def test_an_invalid_retry_policy_is_rejected(options):
 
 def test_an_event_manager_that_cannot_store_is_rejected():
     with pytest.raises(ConfigurationError, match=r"omit event_manager.*durable=False"):
-        an_app(sa.create_engine("sqlite://"), event_manager=InMemoryEventManager)
+        an_app(sa.create_engine("sqlite://"), event_manager=ThreadPoolEventManager)
 
 
 def test_a_start_with_an_unknown_dependency_registers_nothing(app, database):
