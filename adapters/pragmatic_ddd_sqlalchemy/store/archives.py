@@ -38,15 +38,17 @@ def find_archive(outbox: sa.Table, connection: sa.Connection) -> sa.Table | None
     ``outbox_archive`` is assumed to belong to ``outbox_message``.
     """
     indexes = schema_indexes(outbox, connection)
+    # An outbox with the index by aggregate has both of an archive's index names.
+    outboxes = outbox_names(indexes) | {outbox.name}
     archives = {
         table: outbox_archive_table(sa.MetaData(), table, outbox.schema)
-        for table in sorted({table for table, _ in indexes} - {outbox.name})
+        for table in sorted({table for table, _ in indexes} - outboxes)
         if table == _DEFAULT_ARCHIVE
         or {(table, f"{table}_aggregate"), (table, f"{table}_ended")} <= indexes
     }
     if (named_after_outbox := archives.get(f"{outbox.name}_archive")) is not None:
         return named_after_outbox
-    if outbox_names(indexes) <= {outbox.name}:
+    if outboxes == {outbox.name}:
         return next(iter(archives.values()), None)
     for archive in archives.values():
         is_own = _holds_own_aggregates(archive, outbox, connection)

@@ -98,6 +98,15 @@ def test_the_command_needs_an_application_even_if_the_default_archive_is_empty(e
     assert "pass --app" in capsys.readouterr().err
 
 
+def test_another_outbox_with_an_aggregate_index_is_not_an_archive(engine, caplog):
+    former_table = outbox_table(sa.MetaData(), aggregate_index=True)
+    former_table.create(engine)
+    SqlAlchemyOutboxStore(engine, former_table).store([a_message()])
+
+    assert send_and_purge(new_store(engine, "shop_outbox"), a_message().aggregate_type) == 1
+    assert "has the archive" not in caplog.text
+
+
 def test_recurring_events_do_not_identify_an_archive(engine):
     send_and_purge(new_store(engine, archive="outbox_archive"), TICK_AGGREGATE_TYPE)
 
