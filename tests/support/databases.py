@@ -2,6 +2,7 @@
 
 import datetime as dt
 import functools
+import os
 import secrets
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -32,6 +33,19 @@ EVERY_DATABASE = [
     pytest.param("postgresql", marks=pytest.mark.service("postgresql")),
     pytest.param("mariadb", marks=pytest.mark.service("mariadb")),
 ]
+
+
+@sa.event.listens_for(sa.Table, "before_create")
+def _reject_a_shared_archive(table: sa.Table, connection: sa.Connection, **_: object) -> None:
+    """Fail a test whose archive would stop the purges of concurrent tests in the same schema."""
+    is_archive = "outbox_archive_ddl" in table.info.values()
+    is_test = "PYTEST_CURRENT_TEST" in os.environ
+    if table.schema or not (is_test and is_archive and isinstance(connection, sa.Connection)):
+        return
+    shared_urls = {"postgresql": servers.postgresql_url, "mysql": servers.mariadb_url}
+    shared_url = shared_urls.get(connection.dialect.name.replace("mariadb", "mysql"))
+    if shared_url and connection.engine.url.database == sa.make_url(shared_url()).database:
+        pytest.fail(f"create the archive {table.name} in a database from own_database()")
 
 
 @contextmanager

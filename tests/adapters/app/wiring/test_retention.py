@@ -1,6 +1,7 @@
 """The outbox archive, and the purges that an application runs."""
 
 import asyncio
+import contextlib
 import datetime as dt
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -27,21 +28,21 @@ _AN_HOUR = dt.timedelta(hours=1)
 
 @pytest.fixture(params=EVERY_DATABASE)
 def outbox(request, tmp_path):
-    engines = {
-        "sqlite": lambda: databases.sqlite_engine(tmp_path),
-        "postgresql": databases.postgresql_engine,
-        "mariadb": lambda: databases.mariadb_engine(None),
-    }
-    with databases.outbox_database(engines[request.param]()) as outbox:
+    with (
+        databases.own_database(request.param, tmp_path) as url,
+        databases.outbox_database(make_sqlite_safe(sa.create_engine(url))) as outbox,
+    ):
         yield outbox
 
 
 @pytest.fixture
 def store(outbox):
-    archive = outbox_archive_table(sa.MetaData(), f"archive_{outbox.table.name[-12:]}")
+    archive = outbox_archive_table(sa.MetaData(), "old_events")
     archive.create(outbox.engine)
-    yield SqlAlchemyOutboxStore(outbox.engine, outbox.table, archive=archive)
-    archive.drop(outbox.engine, checkfirst=True)
+    with contextlib.closing(
+        SqlAlchemyOutboxStore(outbox.engine, outbox.table, archive=archive)
+    ) as store:
+        yield store
 
 
 @pytest.fixture

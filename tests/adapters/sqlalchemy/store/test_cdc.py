@@ -1,5 +1,6 @@
 """The modes ``switching`` and ``cdc`` of the store. These tests play the connector's part."""
 
+import contextlib
 import copy
 import datetime as dt
 
@@ -23,7 +24,7 @@ from tests.adapters.sqlalchemy.query_plans.statement_costs import (
     costs_of,
 )
 from tests.support.console_visitor import text_of, visitor_of
-from tests.support.databases import outbox_database, sqlite_engine
+from tests.support.databases import outbox_database, own_database, sqlite_engine
 from tests.support.sqlalchemy.databases import EVERY_DATABASE
 from tests.support.sqlalchemy.outboxes import engine_of
 from tests.support.waiting import eventually
@@ -261,22 +262,20 @@ def test_the_console_and_doctor_show_the_lag(outbox):
     assert "the connector lags by" in finding.problem
 
 
-def test_only_confirmed_rows_are_archived(outbox):
-    archive = outbox_archive_table(sa.MetaData(), f"{outbox.table.name}_archive")
-    archive.create(outbox.engine)
-    try:
-        store = store_of(outbox, "cdc", archive=archive)
-        store.store([a_message("a")])
-        confirm_all(store)
-        store.store([a_message("b")])
+@pytest.mark.parametrize("name", EVERY_DATABASE[1:])
+def test_only_confirmed_rows_are_archived(name, tmp_path):
+    archive = outbox_archive_table(sa.MetaData())
+    with own_database(name, tmp_path) as url, outbox_database(sa.create_engine(url)) as outbox:
+        archive.create(outbox.engine)
+        with contextlib.closing(store_of(outbox, "cdc", archive=archive)) as store:
+            store.store([a_message("a")])
+            confirm_all(store)
+            store.store([a_message("b")])
 
-        store.purge(older_than=ZERO)
+            store.purge(older_than=ZERO)
 
-        assert store.cdc.read(
-            lambda connection: connection.scalars(sa.select(archive.c.message_id)).all()
-        ) == ["a"]
-    finally:
-        archive.drop(outbox.engine)
+        with outbox.engine.connect() as connection:
+            assert connection.scalars(sa.select(archive.c.message_id)).all() == ["a"]
 
 
 def test_an_invalid_mode_is_rejected_at_construction(tmp_path):
