@@ -1,15 +1,14 @@
-"""Runs the migrations on the database in SHOP_DATABASE_URL, with a sync or an async driver."""
+"""Runs the migrations on the application's engine, so that its connection listeners apply."""
 
 import asyncio
 from logging.config import fileConfig
 
 import sqlalchemy as sa
 from alembic import context
-from sqlalchemy.ext.asyncio import create_async_engine
+from sqlalchemy.ext.asyncio import AsyncEngine
 
 import shop.api  # noqa: F401  # autogenerate sees only the models that have been imported
-from shop.composition_root import metadata
-from shop.settings import load_settings
+from shop.composition_root import app, metadata
 
 
 def migrate(connection: sa.Connection | None = None, url: sa.URL | None = None) -> None:
@@ -19,20 +18,22 @@ def migrate(connection: sa.Connection | None = None, url: sa.URL | None = None) 
         context.run_migrations()
 
 
-async def migrate_async(url: sa.URL) -> None:
-    async with create_async_engine(url, poolclass=sa.NullPool).connect() as connection:
+async def migrate_async(engine: AsyncEngine) -> None:
+    async with engine.connect() as connection:
         await connection.run_sync(migrate)
+    await engine.dispose()  # its connections belong to this event loop
 
 
 if context.config.config_file_name is not None:
     # The default would silence the library in a process that migrates and then serves.
     fileConfig(context.config.config_file_name, disable_existing_loggers=False)
 
-database_url = sa.make_url(load_settings().database_url)
+engine = context.config.attributes.get("engine", app.engine)  # a test passes its own
 if context.is_offline_mode():
-    migrate(url=database_url)
-elif database_url.get_dialect().is_async:
-    asyncio.run(migrate_async(database_url))
+    migrate(url=engine.url)
+elif isinstance(engine, AsyncEngine):
+    asyncio.run(migrate_async(engine))
 else:
-    with sa.create_engine(database_url, poolclass=sa.NullPool).connect() as connection:
+    with engine.connect() as connection:
         migrate(connection)
+    engine.dispose()

@@ -15,9 +15,12 @@ metadata = Base.metadata  # the application adds the library's tables
 container = punq.Container()
 container.register(Mailer)
 
+# pool_recycle replaces a connection before a gateway can drop it as idle.
+engine = sa.create_engine(settings.database_url, pool_pre_ping=True, pool_recycle=180)
+
 app = Application.service(
     "shop",
-    sa.create_engine(settings.database_url, pool_pre_ping=True),
+    engine,
     metadata=metadata,
     events=[OrderEvent],  # includes its subclasses, even those without a subscriber
     routers=[router],

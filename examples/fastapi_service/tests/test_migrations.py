@@ -2,15 +2,15 @@
 
 from pathlib import Path
 
-import pytest
+import sqlalchemy as sa
 from alembic import command
 from alembic.config import Config
 
 
-def test_the_migrations_match_the_tables(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("SHOP_DATABASE_URL", f"sqlite:///{tmp_path}/migrated.db")
+def test_the_migrations_match_the_tables(tmp_path: Path) -> None:
     config = Config()  # without alembic.ini, which would replace pytest's log handlers
     config.set_main_option("script_location", str(Path(__file__).parents[1] / "migrations"))
+    config.attributes["engine"] = sa.create_engine(f"sqlite:///{tmp_path}/migrated.db")
 
     command.upgrade(config, "head")
 

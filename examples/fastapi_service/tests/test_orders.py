@@ -1,6 +1,7 @@
 """Requests, and the background work that follows them."""
 
 import json
+import logging
 from datetime import timedelta
 from decimal import Decimal
 from unittest.mock import ANY, Mock
@@ -34,6 +35,21 @@ def test_a_paid_order_is_packed_and_gets_a_receipt(
 
     assert client.get(f"/orders/{order_id}").json()["status"] == "packed"
     mailer.send.assert_called_once_with(f"receipt for {order_id}", idempotency_key=ANY)
+
+
+def test_a_receipt_is_sent_after_a_long_outage(
+    client: TestClient, outbox: OutboxTester, mailer: Mock, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.ERROR, "pragmatic_ddd")  # each failed attempt logs a warning
+    mailer.send.side_effect = ConnectionError
+    order_id = place_order(client)
+    client.post(f"/orders/{order_id}/payment")
+    outbox.advance(timedelta(hours=12), raise_errors=False)
+
+    mailer.send.reset_mock(side_effect=True)
+    outbox.advance(timedelta(minutes=10))
+
+    mailer.send.assert_any_call(f"receipt for {order_id}", idempotency_key=ANY)
 
 
 def test_an_order_is_read_with_its_lines_and_total(client: TestClient) -> None:
