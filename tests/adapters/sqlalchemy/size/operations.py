@@ -83,6 +83,14 @@ BY_AGGREGATE = [
     "GET /messages?q={order}",
 ]
 
+# Each claim of a relay reads them. ``test_blocked_outbox.py`` measures them and the other kinds.
+BLOCKED_OUTBOX_ROWS = [
+    "rows behind one retry",
+    "rows behind many retries",
+    "rows behind one claim",
+    "rows behind many claims",
+]
+
 # The keys are the rows of the manual's table "What scans".
 SCANS = {
     "A search in payloads or headers": [
@@ -102,6 +110,7 @@ SCANS = {
         "subscribers move",
     ],
     "The check of a read model's history": ["doctor"],
+    "A claim of outbox rows": BLOCKED_OUTBOX_ROWS,
 }
 
 NOT_MEASURED = {
