@@ -10,7 +10,11 @@ import attrs
 from attrs import validators
 
 from pragmatic_ddd.application.background.deferral import Deferral, deferrable
-from pragmatic_ddd.application.background.periodic import PeriodicTask, Reminder
+from pragmatic_ddd.application.background.periodic import (
+    PeriodicTask,
+    Reminder,
+    delay_after_measuring,
+)
 from pragmatic_ddd.application.logs.permanent_failures import needs_reminder
 from pragmatic_ddd.application.metrics import record_metric
 from pragmatic_ddd.application.outbox.backoff import Backoff
@@ -53,7 +57,7 @@ class OutboxMaintenance:
         metrics: Receives the backlog measurements.
         retention: How long SENT and SKIPPED rows are kept.
         purge_batch: The maximum number of rows deleted in one transaction.
-        measure_every: The interval between backlog measurements.
+        measure_every: The interval between backlog measurements, unless they are slow.
         purge_every: The interval between purges once nothing is left to delete.
     """
 
@@ -129,8 +133,9 @@ class OutboxMaintenance:
         return deleted >= self.purge_batch
 
     def _measure(self) -> dt.timedelta:
+        started = time.monotonic()
         self.metrics.backlog(self.store.backlog())
-        return self.measure_every
+        return max(self.measure_every, delay_after_measuring(started))
 
     def _report(self, task: str, error: BaseException) -> dt.timedelta:
         errors = self._tasks[task].errors

@@ -1,9 +1,11 @@
 """Scheduling and error handling of the relay's maintenance tasks."""
 
 import datetime as dt
+from types import SimpleNamespace
 
 import pytest
 
+from pragmatic_ddd.application.background.periodic import delay_after_measuring
 from pragmatic_ddd.application.outbox.relay.maintenance import OutboxMaintenance
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports import Backlog
@@ -157,6 +159,28 @@ def test_metrics_that_fail_do_not_reach_the_relay(caplog: pytest.LogCaptureFixtu
     maintenance.step(round_was_full=False)
 
     assert "measuring the backlog failed" in caplog.text
+
+
+def test_a_slow_measurement_is_repeated_less_often(
+    maintenance: OutboxMaintenance, now: dict[str, float], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    backlog = CountingStore.backlog
+    measured_at = []
+
+    def count_for_ten_seconds(store: CountingStore) -> Backlog:
+        measured_at.append(now["now"])
+        now["now"] += 10.0
+        return backlog(store)
+
+    monkeypatch.setattr(CountingStore, "backlog", count_for_ten_seconds)
+    for module in (OutboxMaintenance.__module__, delay_after_measuring.__module__):
+        monkeypatch.setattr(f"{module}.time", SimpleNamespace(monotonic=lambda: now["now"]))
+
+    while now["now"] < 1300.0:
+        maintenance.step(round_was_full=False)
+        now["now"] += 1.0
+
+    assert measured_at == [1000.0, 1210.0]
 
 
 def test_due_in_is_zero_after_a_full_purge_batch(
