@@ -6,6 +6,7 @@ number can run on any number of hosts.
 
 import datetime as dt
 import logging
+import math
 import threading
 import time
 from collections.abc import Callable
@@ -52,6 +53,8 @@ _ZERO = dt.timedelta()
 _MIN_SLEEP = dt.timedelta(milliseconds=1)
 _REFUSED_SLEEP = dt.timedelta(seconds=1)
 _EMPTY_ROUND = RelayRound()
+# Passing over about 50,000 blocked rows takes this long.
+_SLOW_CLAIM_SECONDS = 0.1
 
 
 @attrs.define(kw_only=True, eq=False)
@@ -92,6 +95,7 @@ class OutboxRelay:
     _heartbeat: Heartbeat = attrs.field(init=False, repr=False)
     _maintenance: OutboxMaintenance = attrs.field(init=False)
     _pace: "RelayPace" = attrs.field(init=False)
+    _claim_backoff: "EmptyClaimBackoff" = attrs.field(init=False, repr=False)
     _wake_up: WakeUp = attrs.field(init=False)
     _stopping: bool = attrs.field(default=False, init=False)
     # Reentrant: a signal handler may call shutdown() in the thread that runs the relay.
@@ -128,6 +132,7 @@ class OutboxRelay:
             health=self.health,
             maintenance=self._maintenance,
         )
+        self._claim_backoff = EmptyClaimBackoff(longest=self.config.poll_interval)
         if collaborators.new_copier is not None:
             copier = collaborators.new_copier(self._limited_store, self.wake)
             self._copies = CopyRounds(copier=copier, config=self.config, metrics=self.metrics)
@@ -180,8 +185,10 @@ class OutboxRelay:
                 delay = self._round_without_claim(follows_error=errors.in_a_row > 0)
                 if delay is None:
                     # 1. Claim due rows: unclaimed ones, retries, and those whose owner has crashed.
+                    claim_started = time.monotonic()
                     batch = self._steps.claim()
                     if batch is None:
+                        self._claim_backoff.record_empty_claim(claim_started)
                         progress.record_drained()
                         summary = _EMPTY_ROUND
                     else:
@@ -193,7 +200,7 @@ class OutboxRelay:
                     self._maintain(summary)
                     delay = self._pace.delay_after(summary)
                     progress.end_round(is_full=summary.full)
-                delay = progress.limit_delay(delay)
+                delay = max(progress.limit_delay(delay), self._claim_backoff.remaining())
                 errors.reset()
                 self._heartbeat.round_ended()
             except BaseException as error:  # the thread's outermost frame
@@ -272,7 +279,10 @@ class OutboxRelay:
         return ComponentHealth.not_live("not running")
 
     def wake(self) -> None:
-        """End the relay's current sleep. This only reduces latency; polling finds every message."""
+        """End the relay's current sleep. This only reduces latency; polling finds every message.
+
+        While its claims are slow and empty, the relay first waits for as long as one of them takes.
+        """
         self._expects_rows = True
         self._wake_up.notify()
 
@@ -437,7 +447,7 @@ class OutboxRelay:
         end = time.monotonic() + delay.total_seconds()
         while not self._stopping and (left := end - time.monotonic()) > 0.0:
             if self._wake_up.sleep(left) and may_be_woken:
-                return
+                end = min(end, self._claim_backoff.ends_at)
 
 
 @attrs.frozen(kw_only=True, eq=False)
@@ -481,3 +491,33 @@ class RelayPace:
         if next_due is not None:
             delay = min(delay, next_due)
         return max(delay, _MIN_SLEEP)
+
+
+@attrs.define(kw_only=True, eq=False)
+class EmptyClaimBackoff:
+    """Follows a slow, empty claim with an equally long wait, even if the relay is woken.
+
+    A claim reads every due row behind a retry or another claim (ADR 0044). Each commit to a blocked
+    aggregate can wake the relay, which would then repeat that scan without a break.
+
+    Attributes:
+        longest: The maximum wait.
+        ends_at: The monotonic time at which the latest wait ends.
+    """
+
+    longest: dt.timedelta
+    ends_at: float = attrs.field(default=-math.inf, init=False)
+    _previous_seconds: float = attrs.field(default=0.0, init=False)
+
+    def record_empty_claim(self, started: float) -> None:
+        """Note that a claim, which began at this monotonic time, has just found nothing."""
+        now = time.monotonic()
+        # A single slow claim can have any cause, such as a new connection.
+        seconds = min(now - started, self._previous_seconds)
+        self._previous_seconds = now - started
+        if seconds >= _SLOW_CLAIM_SECONDS:
+            self.ends_at = now + min(seconds, self.longest.total_seconds())
+
+    def remaining(self) -> dt.timedelta:
+        """Return how long the next round must wait."""
+        return dt.timedelta(seconds=max(0.0, self.ends_at - time.monotonic()))
