@@ -3,10 +3,10 @@
 - An age is 0 if nothing waits.
 - The label ``path`` is ``eager``, ``relay``, or ``direct`` for a send without the outbox.
 - If a Prometheus job has several outboxes, name each, as in ``PrometheusMetrics(outbox="orders")``.
-- Combine gauges with ``max``, not ``sum``. Each relay measures the whole outbox every 30 s. Each
-  durable consumer measures its group, sagas and timers every 10 s, or less often if that is slow;
-  all roles report timers. Gauges freeze in a database outage and vanish with their processes, so
-  also alert on ``up``.
+- Combine gauges with ``max``, not ``sum``. Each relay measures the whole outbox every 30 s, and
+  each durable consumer its group, sagas and timers every 10 s. Both do so less often if that is
+  slow. All roles report timers. Gauges freeze in a database outage and vanish with their processes,
+  so also alert on ``up``.
 - A custom store must set ``ClaimedMessage.stored_at`` to report the latency.
 - Change data capture reports no sends or latency. Its lag includes up to a second between
   confirmations, and without read-back also ``offset.flush.interval.ms``.
