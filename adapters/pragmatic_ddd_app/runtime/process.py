@@ -15,6 +15,7 @@ from pragmatic_ddd.application.inputs.arguments import offers
 from pragmatic_ddd.application.logs.permanent_failures import failure_level
 from pragmatic_ddd.application.outbox import ConfirmationLoop, OutboxRelay
 from pragmatic_ddd.application.outbox.destination.gate import DestinationGate, gate_for
+from pragmatic_ddd.application.outbox.relay.heartbeat import check_store_calls
 from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError
 from pragmatic_ddd.ports.timers import TimerKind
 from pragmatic_ddd_app.doctor.destination_checks import ReceiptWatch
@@ -69,6 +70,7 @@ class Runtime:
         is_worker: bool = False,
     ) -> None:
         self._wiring, self._subscriptions, self._roles = wiring, subscriptions, roles
+        self._outbox_config = wiring.relay_config
         self._checks_only = checks_only
         self._excluded = excluded
         self._own_events = OwnEvents(wiring, subscriptions, roles, excluded)
@@ -168,6 +170,8 @@ class Runtime:
             found["subscribers"] = self.durable.monitor.check_health()
         if self._gate is not None and self._gate.refusal is not None:
             found["destination"] = self._gate.check_health()
+        if self._roles and (stall := self._check_store_calls()):
+            found["database"] = stall
         return found
 
     def wait_until_idle(self, timeout: dt.timedelta) -> bool:
@@ -196,6 +200,12 @@ class Runtime:
                     "purging old rows failed, and the next run retries it: %s",
                     error,
                 )
+
+    def _check_store_calls(self) -> ComponentHealth | None:
+        stores: list[object] = [self._wiring.store]
+        if self._subscriptions.durable is not None:
+            stores.append(self._transactions)
+        return check_store_calls(self._outbox_config, stores)
 
     def _hold_destination(self, stack: contextlib.ExitStack) -> None:
         """Refuse the start before it registers anything, if the outbox sends elsewhere."""

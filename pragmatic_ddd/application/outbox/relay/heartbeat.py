@@ -11,6 +11,11 @@ from pragmatic_ddd.application.outbox.config import OutboxRelayConfig
 from pragmatic_ddd.application.outbox.sending.failure_classification import BrokerHealth
 from pragmatic_ddd.application.outbox.sending.results import Batch, Sender
 from pragmatic_ddd.application.outbox.sending.store_calls import StoreActivity
+from pragmatic_ddd.application.outbox.sending.timeouts import watchdog
+
+# A call that times out can use its timeout several times before it fails: for the pool's ping, for
+# a new connection, and to release its locks. That is an outage, which a restart does not cure.
+_TIMEOUTS_OF_A_STALL = 4
 
 
 @attrs.define(eq=False)
@@ -22,11 +27,13 @@ class Heartbeat:
     Attributes:
         config: The outbox settings.
         broker: Reports broker outages.
+        store: The store whose calls must not hang.
         store_calls: Where the store's proxy records its calls.
     """
 
     config: OutboxRelayConfig
     broker: BrokerHealth
+    store: object
     store_calls: StoreActivity = attrs.field(factory=StoreActivity, init=False)
     _asleep_until: float = attrs.field(default=0.0, init=False)
     _round_problem: str | None = attrs.field(default="starting", init=False)
@@ -67,7 +74,9 @@ class Heartbeat:
     def check(self) -> ComponentHealth:
         """Return the state of a running relay."""
         config = self.config
-        limit = (config.stall_timeout or 2 * config.lease).total_seconds()
+        if stall := check_store_calls(config, [self.store]):
+            return stall
+        limit = _stall_seconds(config)
         store_limit = min(limit, (config.store_timeout or config.lease / 4).total_seconds())
         now = time.monotonic()
         waited = now - min(self.store_calls.running.copy().values(), default=now)
@@ -93,6 +102,30 @@ class Heartbeat:
 
     def _longest_send_seconds(self) -> float:
         return max((sender.call_seconds for sender in self._senders()), default=0.0)
+
+
+def check_store_calls(
+    config: OutboxRelayConfig, stores: Sequence[object]
+) -> ComponentHealth | None:
+    """Return "not live" if a call of one of these stores hangs, and otherwise ``None``."""
+    now = time.monotonic()
+    # The watchdog's count, unlike the clock, stands still while the process is frozen.
+    waits = [
+        now - call.started_at
+        for store in stores
+        for call in watchdog().calls_of(store)
+        if call.timeouts >= _TIMEOUTS_OF_A_STALL
+    ]
+    longest = max(waits, default=0.0)
+    if longest <= _stall_seconds(config):
+        return None
+    return ComponentHealth.not_live(
+        f"stalled: a database call has not returned for {longest:.0f} s"
+    )
+
+
+def _stall_seconds(config: OutboxRelayConfig) -> float:
+    return (config.stall_timeout or 2 * config.lease).total_seconds()
 
 
 def _failed_with(error: BaseException) -> str:

@@ -10,6 +10,7 @@ from pragmatic_ddd.application.outbox import OutboxRelay, OutboxRelayConfig
 from pragmatic_ddd.application.outbox.relay import heartbeat
 from pragmatic_ddd.application.outbox.relay.collaborators import RelayCollaborators
 from pragmatic_ddd.application.outbox.sending import ordered, results, store_calls
+from pragmatic_ddd.application.outbox.sending.timeouts import watchdog
 from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError
 from pragmatic_ddd.ports.outbox_copy import Copied
 from pragmatic_ddd.testing.faults import ScriptedPublisher, takes, unavailable, waits_for
@@ -206,7 +207,47 @@ def test_a_broker_outage_is_not_a_stall(clock, sleeps):
         stays_live(relay, clock, sleeps)
 
 
-def test_a_store_that_hangs_and_then_fails_is_not_a_stall(clock, sleeps):
+def test_one_store_call_that_hangs_is_a_stall_until_it_ends():
+    gate = threading.Event()
+
+    class Hanging(InMemoryOutboxStore):
+        def claim_pending(self, **_):
+            gate.wait(30)
+            return []
+
+    with a_relay(Hanging(), store_timeout=seconds(0.01)) as relay:
+        try:
+            assert becomes(relay, "stalled: a database call has not returned") == (False, False)
+        finally:
+            gate.set()
+        assert becomes(relay, "running") == (True, True)
+
+
+@pytest.mark.parametrize(
+    ("timeouts", "waited", "is_stalled"),
+    [
+        pytest.param(4, 121, True, id="hanging"),
+        pytest.param(7, 119, False, id="within-the-stall-timeout"),
+        pytest.param(3, 200, False, id="ping-connect-and-release-time-out"),
+        pytest.param(1, 3600, False, id="frozen-process"),
+    ],
+)
+def test_a_call_must_outlast_the_stall_timeout_and_its_own(clock, timeouts, waited, is_stalled):
+    config = OutboxRelayConfig()
+    store = object()
+    # The watchdog's thread uses the real clock, so only this test finds the call overdue.
+    call = watchdog().watching(3600, lambda: 3600, store)
+
+    with call:
+        for _ in range(timeouts):
+            call.check(call.due_at)
+        clock.now = call.started_at + waited
+
+        assert bool(heartbeat.check_store_calls(config, [store])) is is_stalled
+        assert heartbeat.check_store_calls(config, [object()]) is None
+
+
+def test_a_store_that_fails_within_a_longer_store_timeout_is_not_a_stall(clock, sleeps):
     is_hanging, gate = threading.Event(), threading.Event()
 
     class Down(InMemoryOutboxStore):
@@ -215,7 +256,7 @@ def test_a_store_that_hangs_and_then_fails_is_not_a_stall(clock, sleeps):
             gate.wait(30)
             raise OutboxStoreError("secret")
 
-    with a_relay(Down()) as relay:
+    with a_relay(Down(), store_timeout=seconds(60)) as relay:
         try:
             eventually(is_hanging.is_set)
             clock.now += 2 * _STALL
