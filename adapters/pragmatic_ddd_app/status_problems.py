@@ -64,6 +64,8 @@ def find_problems(
             --once`` leaves such gaps.
         failing-subscribers, blocked-subscribers, unserved-subscribers, paused-subscribers: A
             subscriber has that ``activity``.
+        clock-set-back: A subscriber's waiting event was stored more than 2 minutes ahead of the
+            database's clock. An event that is only due in the future does not count.
         falling-behind: A subscriber works, but a due event has waited for 5 minutes. Delays,
             backoffs, dependencies and blocked aggregates do not count. This is always only a
             warning.
@@ -85,6 +87,7 @@ def find_problems(
         detail = f"{'needs' if count == 1 else 'need'} a replay or a skip."
         problems.append(StatusProblem("dead-letters", counted(count, "dead letter"), detail))
     problems += _of_subscribers(subscribers)
+    problems += _clock_set_back(subscribers)
     problems += _falling_behind(subscribers)
     if timers is not None and timers.oldest_overdue_age >= _MOMENT:
         age = timers.oldest_overdue_age
@@ -140,7 +143,8 @@ def _of_subscribers(subscribers: Sequence[SubscriberStatus]) -> Iterator[StatusP
             "no-worker",
             counted(len(absent), "subscriber"),
             f"{'has' if len(absent) == 1 else 'have'} no worker: {_names(absent)}. "
-            "Start one with `pragmatic-ddd run`.",
+            "Start one with `pragmatic-ddd run`. If one is running, see its log: it may be unable "
+            "to write to the database.",
             fails_check=any(map(_is_unserved, absent)),  # `run --once` leaves shorter gaps
         )
     by_state = {
@@ -156,6 +160,18 @@ def _of_subscribers(subscribers: Sequence[SubscriberStatus]) -> Iterator[StatusP
             subject = counted(len(affected), "subscriber")
             detail = f"{'is' if len(affected) == 1 else 'are'} {state}: {_names(affected)}."
             yield StatusProblem(f"{state}-subscribers", subject, detail)
+
+
+def _clock_set_back(subscribers: Sequence[SubscriberStatus]) -> Iterator[StatusProblem]:
+    if affected := [status for status in subscribers if status.stored_ahead_by]:
+        ahead_by = max(status.stored_ahead_by for status in affected)
+        yield StatusProblem(
+            "clock-set-back",
+            counted(len(affected), "subscriber"),
+            f"{'has' if len(affected) == 1 else 'have'} events that were stored up to "
+            f"{duration(ahead_by)} in the future: {_names(affected)}. The database's clock was set "
+            "back. They wait until it catches up, and so do their aggregates' later events.",
+        )
 
 
 def _falling_behind(subscribers: Sequence[SubscriberStatus]) -> Iterator[StatusProblem]:

@@ -5,6 +5,8 @@ Each start of a worker is a heartbeat, so only a success shows that it makes pro
 A subscriber has stalled if, for five minutes, work has been due and a worker has run without a
 success. It has not stalled if it is paused, or if one call has been running for all that time.
 A subscriber that has not stalled is falling behind if an event has waited that long for a worker.
+
+It also waits if the database's clock was set back after its events were stored.
 """
 
 import datetime as dt
@@ -19,14 +21,17 @@ from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
 from pragmatic_ddd_sqlalchemy.deliveries.selection import SubscriberSql
 from pragmatic_ddd_sqlalchemy.durable.group import Group
 from pragmatic_ddd_sqlalchemy.operations.held_aggregates import HeldAggregate
+from pragmatic_ddd_sqlalchemy.rows import utc
 
 STALLED_AFTER = dt.timedelta(minutes=5)
+# A smaller step of the clock is over before anyone could act on it.
+_TOLERATED_CLOCK_STEP = dt.timedelta(minutes=2)
 _MILLISECOND = dt.timedelta(milliseconds=1)
 
 
 @attrs.frozen
 class StallCheck:
-    """Examines one subscriber. It sends statements only if some of its work is old."""
+    """Examines one subscriber. It looks for overdue events only if some of its work is old."""
 
     connection: sa.Connection
     sql: SubscriberSql
@@ -66,6 +71,20 @@ class StallCheck:
     def waits_for_outbox(self, outbox_age: dt.timedelta) -> bool:
         """Return whether its workers finish nothing while it has old events in the outbox."""
         return outbox_age > STALLED_AFTER and self._runs_without_success()
+
+    def time_ahead(self, status: DeliveryStatus) -> dt.timedelta:
+        """Return how far in the future its newest delivery in a status was stored, or zero.
+
+        Only the database's clock writes ``created_at``, so that clock must have been set back.
+        """
+        delivery = self.sql.tables.deliveries.c
+        limit = self._ago(-_TOLERATED_CLOCK_STEP)
+        query = self.sql.select([status], delivery.created_at).where(
+            delivery.status_at > limit,  # a bound for the index
+            delivery.created_at > limit,
+        )
+        created_at = self.connection.scalar(query.order_by(delivery.status_at.desc()).limit(1))
+        return dt.timedelta() if created_at is None else utc(created_at) - self.group.now
 
     def _may_be_overdue(self, pending_age: dt.timedelta | None) -> bool:
         # That age does not include the longest delay, which may belong to another event name.

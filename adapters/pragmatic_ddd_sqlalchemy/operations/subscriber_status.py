@@ -71,6 +71,8 @@ class SubscriberStatus(SubscriberBacklog):
             for five minutes. A delay, a backoff, a dependency, a blocked aggregate and a read
             model's past events do not count.
         has_rate_limit: Whether it is throttled, or has taken a turn within five minutes.
+        stored_ahead_by: How far ahead of the database's clock a waiting event was stored, because
+            that clock has since been set back. It is zero up to two minutes.
     """
 
     handled_per_second: float
@@ -90,6 +92,7 @@ class SubscriberStatus(SubscriberBacklog):
     waits_for_outbox: bool = False
     is_falling_behind: bool = False
     has_rate_limit: bool = False
+    stored_ahead_by: dt.timedelta = dt.timedelta()
 
     @has_worker.default
     def _is_served(self) -> bool:
@@ -258,6 +261,7 @@ def subscriber_statuses(
                 suspects=tuple(aggregate.message_id for aggregate in held if aggregate.is_suspect),
                 is_stalled=is_stalled,
                 waits_for_outbox=stall_check.waits_for_outbox(group.now - first_stored_at),
+                stored_ahead_by=_stored_ahead_by(stall_check, backlog),
             )
             if status.has_worker and not is_stalled and not status.build_progress:
                 is_behind = stall_check.is_falling_behind(
@@ -265,6 +269,16 @@ def subscriber_statuses(
                 )
                 status = attrs.evolve(status, is_falling_behind=is_behind)
             yield status
+
+
+def _stored_ahead_by(check: StallCheck, backlog: SubscriberBacklog) -> dt.timedelta:
+    """A dead letter waits for an operator, and its replay is due at once."""
+    counts = {
+        DeliveryStatus.PENDING: backlog.pending - backlog.retrying,
+        DeliveryStatus.RETRYING: backlog.retrying,
+    }
+    times = [check.time_ahead(status) for status, count in counts.items() if count]
+    return max(times, default=dt.timedelta())
 
 
 def _count_withdrawn(

@@ -6,6 +6,7 @@ import attrs
 import pytest
 import sqlalchemy as sa
 
+from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd_sqlalchemy.deliveries.selection import SubscriberSql
 from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import SubscriptionRows
 from pragmatic_ddd_sqlalchemy.operations.stalls import StallCheck
@@ -31,17 +32,25 @@ def multiply_deliveries(engine):
             connection.execute(sa.insert(table).from_select(["message_id", *names], copies))
 
 
-def search(connection, subscriber):
-    """Return whether the subscriber is falling behind, and the number of rows that were read."""
+def is_falling_behind(check):
+    return check.is_falling_behind(pending_age=HOUR, withdrawn=())
+
+
+def is_ahead(check):
+    return bool(check.time_ahead(DeliveryStatus.PENDING))
+
+
+def search(connection, subscriber, ask=is_falling_behind):
+    """Return the result for the subscriber, and the number of rows that were read."""
     group = SubscriptionRows(TABLES.subscriptions, GROUP).read(connection)
     check = StallCheck(connection, SubscriberSql(TABLES, GROUP, subscriber), group, held=())
     if connection.dialect.name == "postgresql":
         before = connection.scalar(_ROWS_READ)
-        is_behind = check.is_falling_behind(pending_age=HOUR, withdrawn=())
-        return is_behind, connection.scalar(_ROWS_READ) - before
+        result = ask(check)
+        return result, connection.scalar(_ROWS_READ) - before
     with rows_read_on_mysql(connection) as counts:
-        is_behind = check.is_falling_behind(pending_age=HOUR, withdrawn=())
-    return is_behind, sum(counts)
+        result = ask(check)
+    return result, sum(counts)
 
 
 @on_servers
@@ -68,3 +77,24 @@ def test_the_cost_follows_the_backlog(database, new_store, backlog, aggregates):
     assert (ship_is_behind, mail_is_behind) == (True, False)
     assert 0 < ship_rows <= 20, "the oldest event is enough"
     assert 0 < mail_rows <= 5 * backlog
+
+
+@on_servers
+@pytest.mark.parametrize("is_set_back", [False, True])
+def test_the_search_for_future_events_reads_no_backlog(database, new_store, is_set_back):
+    store = new_store(database)
+    store.store(events("z1"))
+    finish(store, claim(store))
+    multiply_deliveries(database)
+    store.store(events(" ".join(f"a{version}" for version in range(1, 501))))
+    if is_set_back:
+        stored_at = dt.datetime.now(dt.UTC) + HOUR
+        change(database, TABLES.deliveries, created_at=stored_at, status_at=stored_at)
+    analyze = "ANALYZE" if database.dialect.name == "postgresql" else "ANALYZE TABLE"
+
+    with database.connect() as connection:
+        connection.exec_driver_sql(f"{analyze} durable_delivery")
+        result, rows_read = search(connection, "ship", is_ahead)
+
+    assert result is is_set_back
+    assert rows_read <= 20
