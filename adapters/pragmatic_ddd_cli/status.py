@@ -75,6 +75,9 @@ def status(
     the console also shows. With --check, the command suits a monitoring script: it exits with 1
     unless all of the problems are warnings. Its cost does not grow with the number of finished
     rows.
+
+    It only reads, so it does not detect that the database is full or read-only. It reports the
+    work that is left waiting, once that is old enough. A worker's /readyz fails sooner.
     """
     with opened(app, database, table) as target:
         report = target.operations.status(limit=limit)

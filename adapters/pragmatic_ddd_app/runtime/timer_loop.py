@@ -18,6 +18,7 @@ from pragmatic_ddd.application.background.periodic import (
     delay_after_measuring,
 )
 from pragmatic_ddd.application.durable.config import DurableConfig
+from pragmatic_ddd.application.durable.health import failing_health
 from pragmatic_ddd.application.events.retries import error_line
 from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd.application.logs.permanent_failures import failure_level
@@ -73,6 +74,7 @@ class TimerLoop:
         self._scans = _PacedScans(firing.holds, transactions) if firing.holds else None
         self._backlog = TimerBacklog()
         self._failing_since: float | None = None
+        self._last_error_type: type[BaseException] = BaseException
         self._held_at: float | None = None
         self._resumed_at: dt.datetime | None = None  # see UnfinishedEvents
         self._catching_up = CatchingUp(
@@ -114,8 +116,7 @@ class TimerLoop:
         if not self._runner.is_alive:
             return ComponentHealth.not_live("the timer thread has stopped; see the log")
         if (since := self._failing_since) is not None:
-            seconds = time.monotonic() - since
-            return ComponentHealth.not_ready(f"waiting for the database for {seconds:.0f} s")
+            return failing_health(since, self._last_error_type)
         is_late = self._backlog.oldest_overdue_age >= OVERDUE_AFTER
         return ComponentHealth.ready("running" + f"; {self._backlog.overdue} overdue" * is_late)
 
@@ -124,6 +125,7 @@ class TimerLoop:
             self._runner.wake(self._firing_task)
 
     def _report_firing_error(self, error: BaseException) -> dt.timedelta:
+        self._last_error_type = type(error)
         self._failing_since = self._failing_since or time.monotonic()
         if self._scans is not None:
             # After a failover, an event that the scan saw as finished may be unfinished again.

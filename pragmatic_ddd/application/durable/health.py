@@ -12,6 +12,7 @@ from pragmatic_ddd.application.durable.processing import DeliveryProcessor
 from pragmatic_ddd.application.durable.scheduler import DeliveryScheduler
 from pragmatic_ddd.application.durable.subscribers import DurableSubscriber
 from pragmatic_ddd.application.health import ComponentHealth
+from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports.deliveries import SubscriberBacklog
 
 
@@ -71,9 +72,10 @@ class DeliveryHealth:
                 f"{blockage}, beyond the handler's timeout: restart the process, and see the log "
                 "for the blocking call"
             )
-        if (since := self.waiting_since) is not None:
-            seconds = time.monotonic() - since
-            return ComponentHealth.not_ready(f"waiting for the database for {seconds:.0f} s")
+        if (since := self.scheduler.failing_since) is not None:
+            return failing_health(since, self.scheduler.last_error_type)
+        if (since := self.processor.outages.failing_since()) is not None:
+            return failing_health(since, OutboxStoreError)
         counts = {
             "paused subscriber(s)": sum(self.scheduler.paused.values()),
             "subscriber(s) waiting for a rate limit": self.throttled_subscribers,
@@ -105,3 +107,14 @@ class DeliveryHealth:
         """Return the first item of each batch that has been running for ``slow_after``."""
         threshold = time.monotonic() - self.slow_after.total_seconds()
         return {item for item, since in self.scheduler.running().items() if since <= threshold}
+
+
+def failing_health(since: float, error_type: type[BaseException]) -> ComponentHealth:
+    """Return the state of a component whose rounds have been failing since a monotonic time."""
+    seconds = time.monotonic() - since
+    if issubclass(error_type, OutboxStoreError):
+        return ComponentHealth.not_ready(f"waiting for the database for {seconds:.0f} s")
+    # Not the error's text, which can contain a password or a payload.
+    return ComponentHealth.not_ready(
+        f"failing for {seconds:.0f} s, most recently with {error_type.__name__}; see the log"
+    )

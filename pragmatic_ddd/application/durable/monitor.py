@@ -169,8 +169,10 @@ class DeliveryMonitor:
             if item.queue.subscriber in waiting:
                 continue
             _logger.warning(
-                "subscriber %r has been handling event %s for more than %g s; if that is "
-                "expected, raise consumer.slow-handler-threshold",
+                "subscriber %r has been handling event %s for more than %g s, which can hold up "
+                "its other events. To end calls that hang, set its timeout= or "
+                "durable.handler-timeout. If the duration is expected, raise "
+                "consumer.slow-handler-threshold",
                 item.queue.subscriber,
                 escape_controls(item.delivery.message.message_id),
                 self.health.slow_after.total_seconds(),

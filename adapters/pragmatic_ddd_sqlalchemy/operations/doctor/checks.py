@@ -71,8 +71,9 @@ _ASSUMED_POLL_INTERVAL = dt.timedelta(seconds=1)  # the default of an Applicatio
 _CLAIM_MARGIN = dt.timedelta(seconds=10)
 _PURGE_MARGIN = dt.timedelta(hours=1)
 _START_RELAY = (
-    "if a relay is running, read its log, and check its database and destination, and that no "
-    "transaction locks these rows. Otherwise, start one with `pragmatic-ddd run --app MODULE:NAME`"
+    "if a relay is running, read its log, and check its database and destination, that the "
+    "database is not full or read-only, and that no transaction locks these rows. Otherwise, start "
+    "one with `pragmatic-ddd run --app MODULE:NAME`"
 )
 # Connect commits offsets once a minute by default.
 _LONGEST_CDC_LAG = dt.timedelta(minutes=5)
@@ -374,7 +375,7 @@ class DatabaseChecks:
             found = self.read(row_checks.unclaimed_rows, table, _LONGEST_CDC_LAG, _LONGEST_CDC_LAG)
             return [warning(f"nothing confirms events: {text}", _CHECK_CONNECTOR) for text in found]
         if found := self.read(row_checks.unclaimed_rows, table, overdue, overdue):
-            return [Problem(f"no relay is at work: {found[0]}", _START_RELAY)]
+            return [Problem(f"no relay is making progress: {found[0]}", _START_RELAY)]
         poll = _ASSUMED_POLL_INTERVAL if self.config is None else self.config.poll_interval
         idle_for = self._config.lease + max(poll, _LONGEST_PROBE_INTERVAL)
         found = self.read(row_checks.unclaimed_rows, table, poll + _CLAIM_MARGIN, idle_for)

@@ -396,7 +396,7 @@ def test_overdue_rows_and_expired_leases_need_a_relay(app):
     app.store.mark_sent(delivered(*claim(app, store(app, "eager-1"))))
     claim(app, store(app, "eager-2"))
 
-    assert "no relay is at work: events of 2 aggregates" in only(run(app, "relay"), "error")
+    assert "no relay is making progress: events of 2 aggregates" in only(run(app, "relay"), "error")
 
 
 def test_a_relay_that_never_started_is_a_warning_before_events_are_overdue(app, monkeypatch):

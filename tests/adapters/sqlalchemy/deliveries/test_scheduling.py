@@ -197,6 +197,7 @@ def test_a_hanging_handler_is_reported_and_keeps_no_other_aggregate(database, ne
         stack.callback(resume.set)
         publish(app, "a1 b1 c1 d1")
         eventually(lambda: "has been handling event" in caplog.text)
+        assert caplog.text.index("timeout=") < caplog.text.index("slow-handler-threshold")
         eventually(lambda: rows(database, claimed) == [(1, 3)])
         assert "1 slow handler" in app.health().components["subscribers"].detail
 

@@ -46,7 +46,20 @@ def test_an_outage_of_the_scheduler_is_not_ready(harness, simulation):
     simulation.run(3)
 
     assert state_of(health) == "not ready"
-    assert "3 s" in health.check([]).detail
+    assert health.check([]).detail == "waiting for the database for 3 s"
+
+
+def test_a_lack_of_threads_is_not_blamed_on_the_database(harness, simulation):
+    health = start(harness)
+    harness.store.waiting += queues("a1")
+    simulation.can_start_threads = False
+    health.scheduler.wake(["ship"])
+
+    simulation.run(3)
+
+    assert health.check([]) == ComponentHealth.not_ready(
+        "failing for 3 s, most recently with RuntimeError; see the log"
+    )
 
 
 def test_an_outage_of_a_handler_is_not_ready(harness, simulation):
