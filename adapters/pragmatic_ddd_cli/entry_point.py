@@ -3,6 +3,8 @@
 import gc
 import importlib
 import importlib.util
+import os
+import signal
 import sys
 from collections.abc import Sequence
 
@@ -32,6 +34,8 @@ def run_script() -> int:
     The imported objects live until the exit, so the garbage collector need not scan them. The
     application is imported later, so its objects are not frozen.
     """
+    if os.getpid() == 1:
+        _exit_on_sigterm()
     if not gc.isenabled() or _missing_packages():
         return main()
     gc.disable()
@@ -49,6 +53,15 @@ def run_script() -> int:
             # Frozen registries refer to the application's classes, and through them to its
             # modules' variables. The exit would therefore not close the application's files.
             gc.unfreeze()
+
+
+def _exit_on_sigterm() -> None:
+    """Linux discards a signal to a container's PID 1, unless it is handled or blocked."""
+    earlier_mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+    from pragmatic_ddd.application.background.signals import exit_on_signal
+
+    signal.signal(signal.SIGTERM, exit_on_signal)
+    signal.pthread_sigmask(signal.SIG_SETMASK, earlier_mask)
 
 
 def _missing_packages() -> list[str]:

@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable
 from typing import Any, Self
 
-from pragmatic_ddd.application.background.signals import STOP_SIGNALS
+from pragmatic_ddd.application.background.signals import STOP_SIGNALS, exit_on_signal
 from pragmatic_ddd.application.background.threads import start_thread
 
 _logger = logging.getLogger(__name__)
@@ -77,8 +77,9 @@ class StopSignals:
         self._writer.close()
 
     def _handle(self, number: int, _frame: object) -> None:
+        end_process = exit_on_signal if os.getpid() == 1 else signal.SIG_DFL
         for stop_signal in STOP_SIGNALS:
-            signal.signal(stop_signal, signal.SIG_DFL)
+            signal.signal(stop_signal, end_process)
         self._send(number)  # in case the wake-up descriptor has been replaced
 
     def _send(self, number: int) -> None:
