@@ -97,6 +97,7 @@ class DeliveryTransactions:
 
     def _limited(self, run: Callable[[], T]) -> T:
         with store_call(self._timeout) as watch, watch:
+            watch.store = self  # for the health check
             return run()
 
     def _run(self, connection: sa.Connection, work: Callable[[sa.Connection], T]) -> T:

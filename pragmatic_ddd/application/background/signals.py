@@ -4,6 +4,7 @@ A forked child inherits the handlers, so it would survive ``terminate()``. It al
 wake-up file descriptor, through which a signal to the child would stop the parent.
 """
 
+import os
 import signal
 import threading
 from collections.abc import Iterable
@@ -14,6 +15,13 @@ import attrs
 from pragmatic_ddd.application.background.process import around_fork, reset_in_child
 
 STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
+
+
+def exit_on_signal(number: int, _frame: object) -> None:
+    """Stand in for the default action, which Linux does not apply to a container's PID 1."""
+    signal.signal(number, signal.SIG_DFL)
+    signal.raise_signal(number)  # ends a forked child that has inherited this handler
+    os._exit(128 + number)
 
 
 @attrs.define(eq=False)
@@ -54,5 +62,6 @@ class ChildSignalReset:
             signal.set_wakeup_fd(-1)
         for number, handler in handlers.items():
             # None stands for a handler that was not installed from Python.
-            signal.signal(number, signal.SIG_DFL if handler is None else handler)
+            is_default = handler is None or handler is exit_on_signal
+            signal.signal(number, signal.SIG_DFL if is_default else handler)
         self._unblock()

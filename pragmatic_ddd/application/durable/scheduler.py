@@ -59,6 +59,7 @@ class DeliveryScheduler:
 
     Attributes:
         failing_since: The monotonic time since which the database has been failing, if it is.
+        last_error_type: The class of the error that has last failed a round.
         paused: Whether each subscriber was paused at its last claim.
         activity: Changes whenever deliveries are stored or released in this process.
         on_backlog_end: Called when ``has_backlog`` has become false. It must not block.
@@ -75,6 +76,7 @@ class DeliveryScheduler:
         config: DurableConfig,
     ) -> None:
         self.failing_since: float | None = None
+        self.last_error_type: type[BaseException] = BaseException
         self.paused = {subscriber.name: False for subscriber in subscribers}
         self.activity = object()
         self.on_backlog_end: Callable[[], None] = lambda: None
@@ -526,6 +528,7 @@ class DeliveryScheduler:
     def _report(self, error: BaseException) -> None:
         now = time.monotonic()
         self._failures += 1
+        self.last_error_type = type(error)
         self.failing_since = self.failing_since or now
         if self._failure_reminder.take():
             is_known = isinstance(error, PragmaticError)

@@ -110,7 +110,7 @@ class OutboxRelay:
     def __attrs_post_init__(self) -> None:
         self.config.check_relay(self.store, self.publisher.longest_call)
         self._gate = gate_for(self.store, self.publisher, self.config, self.metrics)
-        self._heartbeat = Heartbeat(self.config, self.health)
+        self._heartbeat = Heartbeat(self.config, self.health, self.store)
         self._limited_store = with_limits(
             self.store, self.config, self.metrics, PublishPath.RELAY, self._heartbeat.store_calls
         )
@@ -268,7 +268,8 @@ class OutboxRelay:
         """Return the relay's liveness and readiness, from any thread and without blocking.
 
         It is not live unless ``start`` or ``run`` is running it, or if it has stalled for
-        ``config.stall_timeout``. During a broker or database outage it is live, but not ready.
+        ``config.stall_timeout``, also in one call to the store. During a broker or database outage
+        it is live, but not ready.
         """
         if self._is_running:
             if self._gate is not None and self._gate.refusal is not None:

@@ -26,16 +26,25 @@ OnOverdue = Callable[[], float | None]
 
 @attrs.define(eq=False)
 class Watch:
-    """Watches the block of a ``with`` statement; never calls back after the block has ended."""
+    """Watches the block of a ``with`` statement; never calls back after the block has ended.
+
+    Attributes:
+        store: The object whose database call the block is, if the health check covers it.
+        timeouts: How often the block has been found overdue.
+    """
 
     watchdog: "Watchdog"
     seconds: float
     on_overdue: OnOverdue
+    store: object = None
+    started_at: float = 0.0
+    timeouts: int = 0
     due_at: float | None = None
     lock: threading.Lock = attrs.field(factory=threading.Lock)
 
     def __enter__(self) -> None:
         now = time.monotonic()
+        self.started_at = now
         self.due_at = now + self.seconds
         try:
             self.watchdog.add(self, now)
@@ -54,6 +63,7 @@ class Watch:
             if self.due_at is None or now < self.due_at:
                 return
             self.due_at = None
+            self.timeouts += 1
             again_in = self.on_overdue()
             if again_in is not None:
                 self.due_at = now + again_in
@@ -76,9 +86,13 @@ class Watchdog:
     def _reset(self) -> None:
         self._watches, self._is_running, self._lock = set(), False, threading.RLock()
 
-    def watching(self, seconds: float, on_overdue: OnOverdue) -> Watch:
+    def watching(self, seconds: float, on_overdue: OnOverdue, store: object = None) -> Watch:
         """Return a context manager that calls ``on_overdue`` if its block takes longer."""
-        return Watch(self, seconds, on_overdue)
+        return Watch(self, seconds, on_overdue, store)
+
+    def calls_of(self, store: object) -> list[Watch]:
+        """Return the watches of a store's unfinished calls."""
+        return [watch for watch in self._watches.copy() if watch.store is store]
 
     def add(self, watch: Watch, now: float) -> None:
         """Start checking a watch."""
