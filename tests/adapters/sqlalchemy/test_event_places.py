@@ -118,6 +118,22 @@ def test_each_event_carries_the_position_of_its_predecessor(ground: Ground) -> N
     ]
 
 
+@pytest.mark.service("mariadb")
+def test_moving_a_position_causes_no_warning_on_mysql() -> None:
+    warnings = []
+
+    def collect(conn: sa.Connection, statement: str, **_: object) -> None:
+        if statement.lstrip().startswith("INSERT") and places.name in statement:
+            warnings.append(conn.connection.driver_connection.show_warnings())
+
+    with _created(mariadb_engine()) as ground:
+        sa.event.listen(ground.engine, "after_cursor_execute", collect, named=True)
+        ground.place("o1")
+        ground.pay()
+
+    assert warnings == [(), ()]
+
+
 def test_positions_are_tracked_per_aggregate(ground: Ground) -> None:
     ground.place("o1", "o2")
     with ground.sessions.begin() as session:

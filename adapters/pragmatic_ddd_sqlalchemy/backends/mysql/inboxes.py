@@ -42,17 +42,18 @@ _PLACES = """JSON_TABLE(:batch, '$[*]' COLUMNS (
     aggregate_id VARCHAR(200) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin PATH '$.aggregate_id',
     version BIGINT PATH '$.version', event_index INT PATH '$.event_index')) AS b"""
 # MySQL assigns from left to right, so each column is read before it is overwritten.
+# The new values come from the batch, because MySQL sends a deprecation warning for VALUES().
 _MOVE_PLACES = """
 INSERT INTO {table} (aggregate_type, aggregate_id, epoch, aggregate_version, event_index)
 SELECT b.aggregate_type, b.aggregate_id, 0, b.version, b.event_index
 FROM {places}
 ON DUPLICATE KEY UPDATE
-    epoch = CASE WHEN VALUES(aggregate_version) > {table}.aggregate_version
+    epoch = CASE WHEN b.version > {table}.aggregate_version
         THEN {table}.epoch ELSE {table}.epoch + 1 END,
     previous_version = {table}.aggregate_version,
     previous_index = {table}.event_index,
-    aggregate_version = VALUES(aggregate_version),
-    event_index = VALUES(event_index)
+    aggregate_version = b.version,
+    {table}.event_index = b.event_index
 """
 # A transaction always sees its own writes, however old its snapshot is.
 _READ_BACK = """
