@@ -26,8 +26,9 @@ _BUSY = sa.text("""
 SELECT 1 FROM information_schema.processlist WHERE command IN ('Query', 'Execute')
 AND COALESCE(id = :id, user = SUBSTRING_INDEX(USER(), '@', 1) AND time > 1)
 """)
+# Since MariaDB 12, read_only can also be NO_LOCK or NO_LOCK_NO_ADMIN.
 _HAS_PEER = sa.text("""
-SHOW GLOBAL VARIABLES WHERE Value = 'ON' AND Variable_name IN ('read_only', 'innodb_read_only',
+SHOW GLOBAL VARIABLES WHERE Value <> 'OFF' AND Variable_name IN ('read_only', 'innodb_read_only',
     'wsrep_on', 'group_replication_enforce_update_everywhere_checks')
 """)
 
