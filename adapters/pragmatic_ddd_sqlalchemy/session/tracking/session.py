@@ -4,14 +4,17 @@ import functools
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
+from sqlalchemy.exc import DBAPIError, OperationalError
 from sqlalchemy.orm import Session, SessionTransaction, object_session
 from sqlalchemy.orm.attributes import instance_state
+from sqlalchemy.orm.exc import StaleDataError
 from sqlalchemy.orm.interfaces import ORMOption
 
 from pragmatic_ddd._orm import ORM_STATE
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.domain.pending import note_accounted_for
 from pragmatic_ddd.errors import UnitOfWorkError
+from pragmatic_ddd_sqlalchemy.errors import is_stale_write
 from pragmatic_ddd_sqlalchemy.session.in_place.mutations import merging_changes
 from pragmatic_ddd_sqlalchemy.session.in_place.snapshots import may_have_changed_in_place
 from pragmatic_ddd_sqlalchemy.session.lost_events import unstored
@@ -35,6 +38,10 @@ NOT_ATTACHED = "no outbox is attached to this sessionmaker: call SqlAlchemyOutbo
 WAS_ONLY_READ = "pragmatic_ddd.was_only_read"  # a key in InstanceState.info; see detach_unchanged
 
 
+class StaleWriteError(OperationalError, StaleDataError):
+    """The database has reported a concurrent update before SQLAlchemy's version check could."""
+
+
 class OutboxSession(TrackedSession):
     """A session with an outbox. ``SqlAlchemyOutbox.attach`` mixes it into the session class."""
 
@@ -42,10 +49,16 @@ class OutboxSession(TrackedSession):
         """Flush, including changes made in place. No event fires if those are the only ones."""
         work = self.outbox_work
         ownership = work.ownership_for(self) if work.has_lists else work.ownership
-        if ownership is None:
-            self._flush_tracked(objects)
-        else:
-            ownership.flush(functools.partial(self._flush_tracked, objects))
+        try:
+            if ownership is None:
+                self._flush_tracked(objects)
+            else:
+                ownership.flush(functools.partial(self._flush_tracked, objects))
+        except DBAPIError as error:
+            # The error keeps its attributes and traceback, and every class that it had.
+            if is_stale_write(error) and issubclass(StaleWriteError, type(error)):
+                error.__class__ = StaleWriteError
+            raise
 
     def _flush_tracked(self, objects: Sequence[Any] | None) -> None:
         stack = self.outbox_work.stack
