@@ -108,6 +108,15 @@ def is_mysql() -> bool:
         return "MariaDB" not in connection.exec_driver_sql("SELECT version()").scalar_one()
 
 
+def has_snapshot_isolation(engine: sa.Engine) -> bool:
+    """Return whether ``innodb_snapshot_isolation`` is on, as it is by default on MariaDB 11.8."""
+    if engine.name not in {"mysql", "mariadb"}:
+        return False
+    with engine.connect() as connection:
+        found = connection.exec_driver_sql("SHOW VARIABLES LIKE 'innodb_snapshot_isolation'")
+        return [value for _, value in found] == ["ON"]
+
+
 def sqlite_engine(folder: Path) -> sa.Engine:
     return create_sqlite_engine(folder / "outbox.db")
 

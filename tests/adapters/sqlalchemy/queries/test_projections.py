@@ -12,12 +12,13 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from sqlalchemy.orm import Session
 
-from pragmatic_ddd.errors import OutboxStoreError
+from pragmatic_ddd.errors import ConcurrencyError, OutboxStoreError
 from pragmatic_ddd.ports import IAggregateVersionResolver
 from pragmatic_ddd_sqlalchemy import (
     SqlAlchemyAggregateVersionResolver,
     SqlAlchemyProjectionMaterializer,
 )
+from tests.support.databases import has_snapshot_isolation
 from tests.support.sqlalchemy.databases import EVERY_DATABASE, any_shop, shop
 from tests.support.sqlalchemy.models import Note, Order
 from tests.support.sqlalchemy.outboxes import engine_of
@@ -123,9 +124,17 @@ def test_the_later_version_wins_between_concurrent_inserts(views: sa.Engine) -> 
     # MySQL's and MariaDB's default keeps a snapshot from before the other one's commit.
     level = "READ COMMITTED" if views.dialect.name == "postgresql" else "REPEATABLE READ"
 
-    def write(version: int) -> None:
+    def write_once(version: int) -> None:
         with views.execution_options(isolation_level=level).begin() as connection:
             outcomes.append(summaries(connection).materialize(Summary("o1"), version=version))
+
+    def write(version: int) -> None:
+        try:
+            write_once(version)
+        except ConcurrencyError:
+            if not has_snapshot_isolation(views):
+                raise
+            write_once(version)
 
     for version in (1, 3):
         with views.begin() as connection:

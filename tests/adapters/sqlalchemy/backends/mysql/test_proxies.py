@@ -173,7 +173,8 @@ def test_a_timer_fires_with_the_event_that_replaced_it_since_the_snapshot(proxie
     remind("old")
     before_next_lock(proxied, lambda: remind("new"))
 
-    with proxied.begin() as connection:
-        fire(relay, connection)
+    # Like the timer loop's, this transaction is repeated if MariaDB's snapshot isolation ends it.
+    with contextlib.closing(DeliveryTransactions(proxied, TABLES, HOUR)) as transactions:
+        transactions.write(lambda connection: fire(relay, connection))
 
     assert [event.label for event in outbox_events(web)] == ["new"]

@@ -4,9 +4,11 @@ from collections.abc import Iterator
 
 import pytest
 import sqlalchemy as sa
+from sqlalchemy.orm.exc import StaleDataError
 
 from pragmatic_ddd.ports import Delivered
 from tests.support import servers
+from tests.support.databases import has_snapshot_isolation
 from tests.support.sqlalchemy.models import Counter, Happened
 from tests.support.sqlalchemy.shop import Shop, shop_at
 
@@ -29,7 +31,7 @@ def a_counter(what: str) -> Counter:
     return counter
 
 
-def _is_deleted_and_inserted_again(shop: Shop) -> None:
+def _is_deleted_and_inserted_again(shop: Shop, *, is_refused_first: bool = False) -> None:
     with shop.sessions.begin() as session:
         session.add(a_counter("new"))
     store = shop.outbox.store
@@ -44,6 +46,11 @@ def _is_deleted_and_inserted_again(shop: Shop) -> None:
             counter = deleting.get_one(Counter, "c1")
             counter.collect_event(Happened(aggregate_id="c1", what="deleted"))
             deleting.delete(counter)
+        if is_refused_first:
+            inserting.add(a_counter("refused"))
+            with pytest.raises(StaleDataError):
+                inserting.commit()
+            inserting.rollback()
         inserting.add(a_counter("new again"))
         inserting.commit()
 
@@ -62,7 +69,11 @@ def test_on_postgresql_a_new_aggregate_does_not_overtake_the_deletion_of_its_pre
 def test_on_mariadb_a_new_aggregate_does_not_overtake_the_deletion_of_its_predecessor(
     mariadb_shop: Shop,
 ) -> None:
-    _is_deleted_and_inserted_again(mariadb_shop)
+    with mariadb_shop.engine.connect() as connection:
+        has_snapshot = connection.get_isolation_level() == "REPEATABLE READ"
+    is_refused = has_snapshot and has_snapshot_isolation(mariadb_shop.engine)
+
+    _is_deleted_and_inserted_again(mariadb_shop, is_refused_first=is_refused)
 
     assert len(mariadb_shop.owners()) == 3
     assert not mariadb_shop.owners()[-1]
