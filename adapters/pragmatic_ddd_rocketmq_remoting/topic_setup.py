@@ -227,8 +227,8 @@ class _Setup:
 
     def _wrong_type(self, name: str, kind: str, holders: Mapping[str, _Topic]) -> str | None:
         for broker, found in holders.items() if self.uses_proxy else ():
-            # NORMAL is for a foreign topic, which may also be FIFO.
-            if found.type not in {None, kind} and (kind, found.type) != ("NORMAL", "FIFO"):
+            # A MIXED topic accepts every type. NORMAL is for a foreign topic, which may be FIFO.
+            if found.type not in {None, kind, "MIXED"} and (kind, found.type) != ("NORMAL", "FIFO"):
                 return (
                     f"it has type {found.type}, but needs {kind}; if no other client needs that "
                     f"type, run: {self._mqadmin('updateTopic', broker)} -t {name} "

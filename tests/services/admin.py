@@ -21,6 +21,7 @@ class MessageType(StrEnum):
     FIFO = "FIFO"
     DELAY = "DELAY"
     TRANSACTION = "TRANSACTION"
+    MIXED = "MIXED"  # any of these; it needs the broker's enableMixedMessageType
 
 
 def create_topic(
