@@ -30,6 +30,14 @@ def latest(session: nox.Session) -> None:
 
 
 @nox.session(python=PYTHONS)
+def latest_sqlalchemy_2_0(session: nox.Session) -> None:
+    """Run the tests with the newest SQLAlchemy 2.0, whose private names the adapter also uses."""
+    requirements = nox.project.dependency_groups(PROJECT, "test", "frameworks")
+    session.install(*requirements, "SQLAlchemy<2.1", "--editable", ".[all]")
+    session.run("pytest", *session.posargs)
+
+
+@nox.session(python=PYTHONS)
 def latest_grpc(session: nox.Session) -> None:
     """Run the RocketMQ gRPC tests, which need a separate environment."""
     requirements = nox.project.dependency_groups(PROJECT, "test")

@@ -108,7 +108,7 @@ jobs:
         with:
           python-version: "3.14"
       - run: make setup
-      - run: .venv/bin/nox --session latest-3.14 latest_grpc-3.14
+      - run: .venv/bin/nox --session latest-3.14 latest_sqlalchemy_2_0-3.14 latest_grpc-3.14
 
   services:
     name: tests with all servers
