@@ -100,13 +100,22 @@ def is_conflict(error: BaseException) -> bool:
 
 def is_aborted_by_peer(error: BaseException | None) -> bool:
     """Return whether this is a serialization failure or a deadlock, rather than a lock timeout."""
-    if error is not None and Cause.LOST_SAVEPOINT in causes_of(error):
-        # The failed rollback to the savepoint hides the reason.
-        earlier = error.__context__
-        while earlier is not None and not isinstance(earlier, DBAPIError):
-            earlier = earlier.__context__
-        return is_aborted_by_peer(earlier)
-    return Cause.ABORTED_BY_PEER in causes_of(error)
+    return Cause.ABORTED_BY_PEER in causes_of(_reason(error))
+
+
+def is_stale_write(error: DBAPIError) -> bool:
+    """Return whether the database has found a conflict that the version check usually finds."""
+    return Cause.STALE_WRITE in causes_of(_reason(error))
+
+
+def _reason(error: BaseException | None) -> BaseException | None:
+    """Return the error, or the earlier one that a failed rollback to a savepoint hides."""
+    if error is None or Cause.LOST_SAVEPOINT not in causes_of(error):
+        return error
+    earlier = error.__context__
+    while earlier is not None and not isinstance(earlier, DBAPIError):
+        earlier = earlier.__context__
+    return _reason(earlier)
 
 
 def is_unique_violation(error: BaseException | None) -> bool:
@@ -195,13 +204,15 @@ def conflicts_translated() -> Iterator[None]:
     """Raise ``ConcurrencyError`` for a concurrent modification. Other errors pass through."""
     try:
         yield
+    except DBAPIError as error:  # first: it may be a StaleDataError whose text has the parameters
+        if Cause.CONCURRENT_UPDATE in causes_of(error):
+            raise ConcurrencyError(f"{type(error.orig).__name__}: {error.orig}") from error
+        if (hidden := _reason(error)) and Cause.CONCURRENT_UPDATE in causes_of(hidden):
+            raise SerializationFailureError(_describe(hidden)) from error
+        raise
     except (StaleDataError, ObjectDeletedError) as error:
         cause = "another transaction has changed or removed the aggregate; load it and try again"
         raise ConcurrencyError(f"{cause}: {error}") from error
-    except DBAPIError as error:
-        if Cause.CONCURRENT_UPDATE in causes_of(error):
-            raise ConcurrencyError(f"{type(error.orig).__name__}: {error.orig}") from error
-        raise
 
 
 @contextlib.contextmanager

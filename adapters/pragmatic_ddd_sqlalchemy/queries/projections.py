@@ -38,6 +38,7 @@ class SqlAlchemyProjectionMaterializer(Generic[ViewT]):
 
     It is also the table's ``IReadModelVersionResolver``. On PostgreSQL, keep the default isolation
     level, READ COMMITTED. At higher levels, a concurrent insert of the same view causes an error.
+    At REPEATABLE READ, MariaDB 11.6.2 and later raise ``ConcurrencyError`` for a concurrent write.
 
     Attributes:
         view_type: An attrs class. Each field needs a column of the same name.

@@ -10,6 +10,7 @@ class Cause(enum.Flag):
 
     UNKNOWN = 0
     CONCURRENT_UPDATE = enum.auto()  # the row has changed since the snapshot
+    STALE_WRITE = enum.auto()  # the same at the default level, so a flush raises ``StaleDataError``
     SERIALIZATION_FAILURE = enum.auto()  # reported as a ``SerializationFailureError``
     ABORTED_BY_PEER = enum.auto()  # rolled back in favor of a concurrent transaction
     LOCK_TIMEOUT = enum.auto()  # of a row or a table
