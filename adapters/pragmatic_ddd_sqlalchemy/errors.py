@@ -6,6 +6,7 @@ Each cause maps to one error::
     record changed since the snapshot,
     conflict in Group Replication
     lost connection, deadlock, timeout             OutboxStoreError           retryable
+    any error of a creator or do_connect listener  OutboxStoreError           retryable
     anything but a refusal once COMMIT is sent     CommitOutcomeUnknownError  not retryable
     invalid value or statement, failed constraint  RefusedByDatabaseError     not retryable
 
@@ -230,19 +231,27 @@ def translated(
     except SQLAlchemyError as error:
         raise translate_error(error, connection, table) from error
     except Exception:
-        with unwrapped_translated():
+        # The workers that use the library's tables must recognize every outage.
+        with unwrapped_translated(may_lose_class=table is not None):
             raise
 
 
 @contextlib.contextmanager
-def unwrapped_translated() -> Iterator[None]:
-    """Translate only the connection errors that SQLAlchemy does not wrap, such as asyncpg's."""
+def unwrapped_translated(*, may_lose_class: bool = False) -> Iterator[None]:
+    """Translate only the connection errors that SQLAlchemy does not wrap, such as a creator's.
+
+    Args:
+        may_lose_class: Translate an error even if the result cannot match its class too.
+    """
     try:
         yield
     except Exception as error:
         if not is_unwrapped_driver_error(error):
             raise
-        raise also_matching(OutboxStoreError, _describe(error), error) from error
+        outage = also_matching(OutboxStoreError, _describe(error), error)
+        if not (may_lose_class or isinstance(outage, type(error))):
+            raise
+        raise outage from error
 
 
 @contextlib.contextmanager
@@ -353,8 +362,9 @@ def _translate_driver_error(error: DBAPIError, table: sa.Table | None) -> Outbox
         text += f"; {POOLER_ADVICE}"
     elif is_read_only(error):
         text += (
-            "; if the session routes to replicas, its get_bind() must return the primary for "
-            "Insert, Update and Delete"
+            "; the database is read-only, as it is during a failover. If this persists, check that "
+            "the URL leads to the primary, and that a session's get_bind() sends no write to a "
+            "replica"
         )
     if is_permanent(error):
         return RefusedByDatabaseError(text)

@@ -89,10 +89,11 @@ class ApplicationLoop:
                 "Application, call store.use_running_loop() there; on the command line, pass "
                 "--database instead of --app"
             )
+        is_translated = isinstance(error, OutboxStoreError)  # its message names the class
+        reason = str(error) if is_translated else f"{type(error).__name__}: {error}"
         return OutboxStoreError(
             "the engine's async_creator, password callback or do_connect listener belongs to an "
-            f"event loop that the outbox store cannot use: {remedy} ({type(error).__name__}: "
-            f"{error})"
+            f"event loop that the outbox store cannot use: {remedy} ({reason})"
         )
 
 
@@ -110,7 +111,9 @@ def application_loop_of(engine: sa.Engine) -> ApplicationLoop:
 
 def is_wrong_loop(error: BaseException) -> bool:
     """Return whether an object was used on another event loop than its own."""
-    is_candidate = isinstance(error, RuntimeError) or "Loop" in type(error).__name__
+    # A translated error has the original's class among its bases.
+    names_loop = any("Loop" in base.__name__ for base in type(error).__mro__)
+    is_candidate = isinstance(error, RuntimeError) or names_loop
     return is_candidate and _WRONG_LOOP.search(str(error)) is not None
 
 

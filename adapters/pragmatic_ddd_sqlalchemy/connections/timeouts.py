@@ -31,7 +31,7 @@ from typing import Any, Self
 import attrs
 import sqlalchemy as sa
 from sqlalchemy.engine.interfaces import DBAPIConnection
-from sqlalchemy.exc import DBAPIError, SQLAlchemyError
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.pool import ConnectionPoolEntry
 
 from pragmatic_ddd.application.outbox.sending.timeouts import watchdog
@@ -241,7 +241,7 @@ class InterruptibleConnections:
         if engine.dialect.is_async:
             replace_connections(engine)
         with (
-            contextlib.suppress(SQLAlchemyError),
+            contextlib.suppress(Exception),  # a connector's error must not replace the timeout
             interruptible(engine),
             engine.connect() as other,
         ):

@@ -7,12 +7,15 @@ of the application's HTTP client. Unlike a listener, a traceback needs no set-up
 import re
 import traceback
 
-from sqlalchemy.exc import DBAPIError
+from sqlalchemy.exc import DBAPIError, SQLAlchemyError
+
+from pragmatic_ddd.errors import InfrastructureError, OutboxStoreError, PragmaticError
 
 # Qualified names of SQLAlchemy's public methods. The listeners of a commit run before these.
 _COMMIT = re.compile(r"\w*Dialect\w*\.do_commit(_twophase)?")
 _COMMIT_WITH_LISTENERS = re.compile(r"Transaction\.commit")
 _DRIVER_CALL = re.compile(r"\w*Dialect\w*\.do_\w+|Engine\.raw_connection")
+_CONNECT = re.compile(r"Engine\.raw_connection")
 
 
 def is_from_commit(error: BaseException) -> bool:
@@ -29,7 +32,19 @@ def is_unwrapped_driver_error(error: BaseException) -> bool:
     """Return whether a connection has failed with an error that SQLAlchemy does not wrap."""
     # SQLAlchemy 2.0 does not translate the errors of a connecting asyncpg.
     is_unwrapped = isinstance(error, OSError) or type(error).__module__.startswith("asyncpg.")
-    return is_unwrapped and _has_passed(error, _DRIVER_CALL)
+    return (is_unwrapped and _has_passed(error, _DRIVER_CALL)) or _is_from_connector(error)
+
+
+def _is_from_connector(error: BaseException) -> bool:
+    """Return whether the application's code for connecting has raised an error of its own.
+
+    A ``do_connect`` listener, a ``creator`` or an ``async_creator`` may raise any class.
+    """
+    if not isinstance(error, Exception) or isinstance(error, SQLAlchemyError | OutboxStoreError):
+        return False
+    if isinstance(error, PragmaticError) and not isinstance(error, InfrastructureError):
+        return False  # a listener of the pool has rejected the configuration or the caller
+    return _has_passed(error, _CONNECT)
 
 
 def _has_passed(error: BaseException | None, method: re.Pattern[str]) -> bool:

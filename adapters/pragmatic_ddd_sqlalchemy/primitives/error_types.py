@@ -1,7 +1,9 @@
 """The adapter's exceptions. Applications import them from ``errors``."""
 
+import contextlib
 import functools
-from typing import ClassVar, TypeVar, cast
+from types import BuiltinFunctionType, MemberDescriptorType
+from typing import Any, ClassVar, TypeVar, cast
 
 from sqlalchemy.exc import DontWrapMixin, OperationalError
 
@@ -16,6 +18,7 @@ ErrorT = TypeVar("ErrorT", bound=OutboxStoreError)
 
 # Pickles, spans and tracebacks name a class by its module, which has been released.
 _MODULE = "pragmatic_ddd_sqlalchemy.errors"
+_MESSAGE = "_pragmatic_ddd_message"
 
 
 class RefusedByDatabaseError(OutboxStoreError):
@@ -83,27 +86,50 @@ class ColumnValueError(InfrastructureError, DontWrapMixin):
 
 
 def also_matching(kind: type[ErrorT], message: str, original: Exception) -> ErrorT:
-    """Return an error of this kind that ``except`` clauses for the original error catch as well."""
+    """Return an error of this kind that ``except`` clauses for the original error catch as well.
+
+    It has the original's attributes and ``args``. If the original's class cannot be extended, as
+    with some classes of extension modules, the result is only of this kind.
+    """
     bases: tuple[type, type] = kind, type(original)
     try:
-        combined = _combined(*bases)
-        result = combined.__new__(combined)  # the constructors differ
-        vars(result).update(vars(original))
-        result.args = (message,)
-        if isinstance(result, OSError) and isinstance(original, OSError):
-            result.errno = original.errno
-            result.strerror = original.strerror
-    except (TypeError, AttributeError):  # its class cannot be extended, or is frozen
+        result = _allocate(_combined(*bases))
+    except TypeError:
         return kind(message)
+    vars(result).update(vars(original))
+    vars(result)[_MESSAGE] = message
+    _copy_slots(original, result)
+    BaseException.__init__(result, *(original.args or (message,)))
     return cast("ErrorT", result)
 
 
 @functools.cache
-def _combined(kind: type[OutboxStoreError], original: type[Exception]) -> type[OutboxStoreError]:
+def _combined(kind: type[OutboxStoreError], original: type[Exception]) -> type[Exception]:
     members = {
         "__module__": kind.__module__,
-        "__str__": Exception.__str__,
-        "__reduce__": lambda self: (kind, self.args),
+        # The original's hook may require arguments, register the subclass, or reject it.
+        "__init_subclass__": lambda _: None,
+        "__setattr__": BaseException.__setattr__,  # a frozen error could not get a traceback
+        "__str__": lambda self: vars(self)[_MESSAGE],
+        "__reduce__": lambda self: (kind, (str(self),)),
         "retryable": kind.retryable,
     }
-    return type(kind.__name__, (kind, original), members)
+    overrides = type(kind.__name__, (kind,), members)
+    return type(kind.__name__, (overrides, original), {"__module__": kind.__module__})
+
+
+def _allocate(error_class: type[Exception]) -> Exception:
+    """Create an instance without the constructors written in Python, whose arguments differ."""
+    base: Any = error_class
+    while not isinstance(vars(base).get("__new__"), BuiltinFunctionType):
+        base = base.__base__
+    return cast("Exception", base.__new__(error_class))
+
+
+def _copy_slots(original: Exception, result: Exception) -> None:
+    """Copy ``__slots__``, and the fields of built-in classes, such as ``OSError.errno``."""
+    for base in type(original).__mro__:
+        for member in vars(base).values():
+            if isinstance(member, MemberDescriptorType):
+                with contextlib.suppress(AttributeError):  # it is not set, or is read-only
+                    member.__set__(result, member.__get__(original))

@@ -137,7 +137,7 @@ def test_a_read_only_database_raises_and_its_connections_are_discarded(failover:
     failover.begin(connections=1)
 
     why = _SAYS_WHY[failover.engine.dialect.name]
-    with pytest.raises(OutboxStoreError, match=why):
+    with pytest.raises(OutboxStoreError, match=f"(?s){why}.*during a failover.*get_bind"):
         store.claim_pending(batch_size=1, lease=A_MINUTE)
     with pytest.raises(OutboxStoreError, match=why):
         store.store([a_message()])
