@@ -6,6 +6,7 @@ closed or the handler ends.
 """
 
 import asyncio
+import contextlib
 import contextvars
 
 import sqlalchemy as sa
@@ -55,3 +56,13 @@ class HeldConnection:
             return
         self._connection.invalidate()
         self._watch.terminate_session()
+
+
+def detached_on_abandon(
+    idle: sa.Connection, call: HandlerCall | None
+) -> contextlib.AbstractContextManager[None]:
+    """Give up the place of an idle connection in its pool if the call is abandoned in the block."""
+    # A task is cancelled instead, and its pool cannot be used from another thread.
+    if call is None or idle.dialect.is_async or has_single_connection(idle.engine):
+        return contextlib.nullcontext()
+    return call.on_abandon(idle.detach)

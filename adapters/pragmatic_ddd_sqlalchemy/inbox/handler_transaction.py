@@ -14,7 +14,9 @@ handler call code that commits.
 
 A lazy mark may follow the handler's side effects. If it finds that the server has closed the pooled
 connection, or has none to spare, it is repeated on a new one, because a new attempt would repeat
-those effects.
+those effects. If it cannot connect at all, the retry reserves a connection before it calls the
+handler. Its transaction still begins at the first use, because a handler may rely on that: it can
+prepare an ``after_begin`` listener, or outlast the server's timeout for idle transactions.
 """
 
 import contextlib
@@ -55,7 +57,7 @@ from pragmatic_ddd_sqlalchemy.errors import (
     is_too_many_connections,
     translated,
 )
-from pragmatic_ddd_sqlalchemy.inbox.abandonment import HeldConnection
+from pragmatic_ddd_sqlalchemy.inbox.abandonment import HeldConnection, detached_on_abandon
 from pragmatic_ddd_sqlalchemy.inbox.commit_savepoints import (
     ALLOW_COMMIT,
     ALLOW_COMMIT_ADVICE,
@@ -63,7 +65,7 @@ from pragmatic_ddd_sqlalchemy.inbox.commit_savepoints import (
     refuse_commit,
 )
 from pragmatic_ddd_sqlalchemy.inbox.first_use import on_first_use
-from pragmatic_ddd_sqlalchemy.inbox.outages import OutageClassifier, unavailable
+from pragmatic_ddd_sqlalchemy.inbox.outages import FailedConnects, OutageClassifier, unavailable
 from pragmatic_ddd_sqlalchemy.inbox.schema_maps import accepting_schema_map
 from pragmatic_ddd_sqlalchemy.inbox.transaction_watch import Step, TransactionWatch
 from pragmatic_ddd_sqlalchemy.instrumentation.listeners import (
@@ -126,6 +128,7 @@ class HandlerTransactions(Generic[WorkT]):
     is_lazy: bool = False
     _write: sa.Update = attrs.field(init=False, repr=False)
     _outages: OutageClassifier = attrs.field(factory=OutageClassifier, init=False, repr=False)
+    _failed_connects: FailedConnects = attrs.field(factory=FailedConnects, init=False, repr=False)
     _misuse: MisuseLog = attrs.field(factory=_misuse.scoped, init=False, repr=False)
     _connections: dict[sa.Dialect, InterruptibleConnections] = attrs.field(
         factory=dict, init=False, repr=False
@@ -186,6 +189,8 @@ class HandlerTransactions(Generic[WorkT]):
                     back_off(attempt)
                     attempt += 1
                 elif self._outages.is_outage(error, watch, key):
+                    if self.is_lazy and watch.step is Step.CONNECT:
+                        self._failed_connects.note_failure(key)
                     raise unavailable(error).with_traceback(error.__traceback__) from cause
                 else:
                     raise
@@ -204,12 +209,14 @@ class HandlerTransactions(Generic[WorkT]):
         with contextlib.ExitStack() as slots, work, _Guard(session, watch) as guard:
             slots.callback(_finish_closing, session)
 
+            reserved: contextlib.ExitStack | None = None
+
             def connect() -> ReasonT | None:
-                # A busy pool or a database outage must not use up the handler's timeout.
-                with guard.call.paused() if guard.call else contextlib.nullcontext():
-                    if (slot := session.info.pop(CONNECTION_SLOT, None)) is not None:
-                        watch.start(Step.HANDLER)  # waiting for other handlers has no time limit
-                        slots.enter_context(slot)
+                with guard.timeout_paused():
+                    _take_slot(guard, slots)
+                    if reserved is not None:
+                        watch.start(Step.CONNECT)
+                        reserved.close()  # the session takes the connection from the pool
                     skip_reason = self._mark_on_live_connection(bind, mark, guard)
                 rules = transactions_of(bind.dialect)
                 if report := rules.reporting_long_lock(bind.dialect, key, self._misuse):
@@ -224,6 +231,10 @@ class HandlerTransactions(Generic[WorkT]):
                 bind = self._bind(session)
                 watch.connect(bind.engine)
                 if self.is_lazy:
+                    needs_reserve = self._failed_connects.must_connect_first(key)
+                    if needs_reserve and isinstance(bind, sa.Engine):
+                        reserved = _reserve_connection(bind, guard, slots)
+                        self._failed_connects.note_success(key)
                     watch.start(Step.HANDLER)
                     with on_first_use(session, connect, is_async=bind.dialect.is_async):
                         call_handler()
@@ -346,6 +357,26 @@ class HandlerTransactions(Generic[WorkT]):
         else:
             with commit_translated(connection), conflicts_translated():
                 session.commit()
+
+
+def _take_slot(guard: "_Guard", slots: contextlib.ExitStack) -> None:
+    if (slot := guard.session.info.pop(CONNECTION_SLOT, None)) is not None:
+        guard.watch.start(Step.HANDLER)  # waiting for other handlers has no time limit
+        slots.enter_context(slot)
+
+
+def _reserve_connection(
+    engine: sa.Engine, guard: "_Guard", slots: contextlib.ExitStack
+) -> contextlib.ExitStack:
+    """Hold an idle connection until the result or ``slots`` is closed."""
+    with guard.timeout_paused():
+        _take_slot(guard, slots)
+        guard.watch.start(Step.CONNECT)
+        reserved = slots.enter_context(contextlib.ExitStack())
+        with translated(), _wrapping_driver_errors(engine):
+            connection = reserved.enter_context(engine.connect())
+        reserved.enter_context(detached_on_abandon(connection, guard.call))
+    return reserved
 
 
 @contextlib.contextmanager
@@ -476,6 +507,10 @@ class _Guard:
             add_listener(connection, name, listener)
             self._until_exit.callback(remove_listener, connection, name, listener)
         self._until_exit.callback(statements.close_interrupted)
+
+    def timeout_paused(self) -> contextlib.AbstractContextManager[object]:
+        """Keep a busy pool or a database outage from using up the handler's timeout."""
+        return self.call.paused() if self.call else contextlib.nullcontext()
 
     def check_call(self, *_: object) -> None:
         """Raise if a timeout or a skip has ended the handler's call."""

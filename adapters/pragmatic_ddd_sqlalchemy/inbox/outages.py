@@ -4,11 +4,13 @@ Until the handler is called, the event has contributed only its key. Every datab
 outage, including a missing table, a missing permission and a lock timeout, unless the key itself
 is rejected. The exception is an ``after_begin`` listener, which may select the event's tenant.
 
-Afterwards, the event may be the cause: its handler can outlast the server's idle timeout, or crash
-the server. A lost connection is then an outage only twice for the same event. In a real outage, the
-next delivery does not get as far as the handler.
+Afterwards, the event may be the cause: its handler can outlast the server's idle timeout, fill a
+temporary table, or crash the server. Such a failure is an outage only twice for the same event. In
+a real outage, the next delivery does not get as far as the handler, or its COMMIT finds the disk
+full.
 """
 
+import threading
 from collections import deque
 
 import attrs
@@ -53,13 +55,46 @@ class OutageClassifier:
         if watch.step in (Step.AFTER_BEGIN, Step.MARK):
             is_rejected = is_invalid_value if watch.step is Step.MARK else is_permanent
             return watch.is_lost or (isinstance(cause, DBAPIError) and not is_rejected(cause))
-        if is_storage_failure(cause):
-            return True
-        is_likely = watch.is_lost or is_shutdown(cause) or is_read_only(cause)
+        if watch.step is Step.COMMIT and is_storage_failure(cause):
+            return True  # the database may not have written the mark to its disk until now
+        signs = is_shutdown, is_read_only, is_storage_failure
+        is_likely = watch.is_lost or any(is_sign(cause) for is_sign in signs)
         if not is_likely or self._interrupted.count(key) >= _MAX_OUTAGES_PER_EVENT:
             return False
         self._interrupted.append(key)
         return True
+
+
+@attrs.define(eq=False)
+class FailedConnects:
+    """Decides which lazy calls connect first, so that no outage keeps repeating their side effects.
+
+    After a failure to connect, all calls do, until one of them succeeds. The event that has failed
+    does until it succeeds itself, because the pool may still have connections for some calls while
+    the server refuses new ones. Thread-safe.
+    """
+
+    _is_failing: bool = attrs.field(default=False, init=False)
+    _keys: dict[tuple[str, ...], None] = attrs.field(factory=dict, init=False)  # oldest first
+    _lock: threading.Lock = attrs.field(factory=threading.Lock, init=False)
+
+    def must_connect_first(self, key: tuple[str, ...]) -> bool:
+        """Return whether the call for this event needs a connection before its handler runs."""
+        return self._is_failing or key in self._keys
+
+    def note_failure(self, key: tuple[str, ...]) -> None:
+        """Note that the call for this event could not connect."""
+        with self._lock:
+            self._is_failing = True
+            self._keys[key] = None
+            if len(self._keys) > _MAX_TRACKED_OUTAGES:  # other processes have handled the oldest
+                del self._keys[next(iter(self._keys))]
+
+    def note_success(self, key: tuple[str, ...]) -> None:
+        """Note that the call for this event has connected first."""
+        with self._lock:
+            self._is_failing = False
+            self._keys.pop(key, None)
 
 
 def unavailable(error: Exception) -> InboxUnavailableError:

@@ -257,12 +257,37 @@ def test_lock_timeout_of_a_duplicate_is_an_outage(consumer):
 
 
 @on("sqlite+pysqlite")
-def test_full_disk_in_the_handler_is_an_outage(consumer):
+def test_storage_that_only_the_handler_fills_stops_being_an_outage(consumer):
     set_on_connect(consumer.connect(), "PRAGMA max_page_count = 1")
 
+    outages = []
     for _ in range(4):
-        with pytest.raises(InboxUnavailableError, match="disk is full"):
+        with pytest.raises((DBAPIError, OutboxStoreError), match="disk is full") as caught:
             consumer.handle(lambda session: consumer.database.write(session, "x" * 100_000))
+        outages.append(isinstance(caught.value, InboxUnavailableError))
+
+    assert outages == [True, True, False, False]
+
+
+@on("postgresql+psycopg")
+@pytest.mark.parametrize("timing", ["IMMEDIATE", "DEFERRED"], ids=["mark", "commit"])
+def test_full_disk_for_the_inbox_itself_stays_an_outage(consumer, timing):
+    table = consumer.database.messages.name
+    with consumer.database.engine.begin() as connection:
+        connection.exec_driver_sql(
+            f"CREATE FUNCTION {table}_full() RETURNS trigger LANGUAGE plpgsql AS "
+            "'BEGIN RAISE disk_full; END'; "
+            f"CREATE CONSTRAINT TRIGGER is_full AFTER INSERT ON {table} INITIALLY {timing} "
+            f"FOR EACH ROW EXECUTE FUNCTION {table}_full()"
+        )
+
+    try:
+        for _ in range(4):
+            with pytest.raises(InboxUnavailableError, match="disk_full"):
+                consumer.handle()
+    finally:
+        with consumer.database.engine.begin() as connection:
+            connection.exec_driver_sql(f"DROP FUNCTION {table}_full CASCADE")
 
 
 @on("postgresql+psycopg")

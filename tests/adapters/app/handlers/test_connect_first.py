@@ -1,0 +1,231 @@
+"""After a failure to connect, a handler is called only once it has a connection."""
+
+import asyncio
+import threading
+
+import attrs
+import pytest
+import sqlalchemy as sa
+from sqlalchemy import orm
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+
+from pragmatic_ddd import IUnitOfWork
+from pragmatic_ddd.application.durable import failure_policy
+from pragmatic_ddd.application.durable.calls import current_call
+from pragmatic_ddd.application.outbox.backoff import Backoff
+from pragmatic_ddd.errors import InboxUnavailableError
+from pragmatic_ddd_app import AsyncUnitOfWork, Retry, SessionScope
+from pragmatic_ddd_sqlalchemy.inbox.handler_transaction import HandlerTransactions
+from tests.adapters.app.handlers.test_handler_timeouts import has_abandoned_handler
+from tests.support.durable.service import (
+    HOUR,
+    MILLISECOND,
+    PATIENCE,
+    TABLES,
+    Note,
+    Step,
+    an_app,
+    notes,
+    on_postgresql,
+    publish,
+    record,
+    states,
+)
+from tests.support.waiting import eventually
+
+ONCE = Retry(attempts=1)
+
+
+class TokenError(Exception):
+    pass
+
+
+@attrs.define(eq=False)
+class Refusals:
+    """Fails the next connects of handlers, and lets the library's own succeed."""
+
+    remaining: int
+
+    def __call__(self, *_):
+        if current_call.get() is not None and self.remaining:
+            self.remaining -= 1
+            raise TokenError
+
+
+@pytest.fixture(autouse=True)
+def short_backoff(monkeypatch):
+    monkeypatch.setattr(failure_policy, "WAIT_BACKOFF", Backoff(base=MILLISECOND, cap=MILLISECOND))
+
+
+@on_postgresql
+@pytest.mark.parametrize("shape", ["session", "unit of work", "batch", "command", "scoped session"])
+def test_a_side_effect_is_repeated_once(new_engine, database, shape):
+    engine = new_engine(poolclass=sa.NullPool)
+    refusals = Refusals(4)
+    sa.event.listen(engine, "do_connect", refusals)
+    scoped = orm.scoped_session(orm.sessionmaker(engine))
+    with_scope = {"sessions": scoped, "middleware": [SessionScope(scoped)]}
+    app = an_app(engine, **(with_scope if shape == "scoped session" else {}))
+    mails = []
+
+    def add_note(label: str, session: orm.Session):
+        session.add(Note(label=label))
+
+    def with_session(event: Step, session: orm.Session):
+        mails.append(event.label)
+        if shape == "command":
+            app.execute(add_note, event.label)
+        else:
+            add_note(event.label, scoped if shape == "scoped session" else session)
+
+    def with_unit(event: Step, unit: IUnitOfWork):
+        with_session(event, unit.session)
+
+    def with_batch(events: list[Step], session: orm.Session):
+        with_session(events[0], session)
+
+    handler = {"unit of work": with_unit, "batch": with_batch}.get(shape, with_session)
+    app.subscriber("mail", retry=ONCE, batch_size=5 if shape == "batch" else None)(handler)
+    with app:
+        publish(app, "a1")
+        eventually(lambda: states(database) == [("DONE", 0)], lambda: states(database))
+
+    assert (refusals.remaining, mails, notes(database)) == (0, ["a1", "a1"], ["a1"])
+
+
+@on_postgresql
+@pytest.mark.parametrize("shape", ["session", "unit of work"])
+def test_a_side_effect_of_an_async_handler_is_repeated_once(database, shape):
+    url = database.url.set(drivername="postgresql+asyncpg")
+    engine = create_async_engine(url, poolclass=sa.NullPool)
+    refusals = Refusals(4)
+    sa.event.listen(engine.sync_engine, "do_connect", refusals)
+    app = an_app(engine)
+    mails = []
+
+    async def with_session(event: Step, session: AsyncSession):
+        mails.append(event.label)
+        session.add(Note(label=event.label))
+
+    async def with_unit(event: Step, unit: AsyncUnitOfWork):
+        await with_session(event, unit.session)
+
+    app.subscriber("mail", retry=ONCE)(with_session if shape == "session" else with_unit)
+
+    async def run():
+        async with app:
+            async with app.session() as session, session.begin():
+                record(app, session.sync_session, "a1")
+            await asyncio.to_thread(eventually, lambda: states(database) == [("DONE", 0)])
+
+    asyncio.run(run())
+
+    assert (refusals.remaining, mails, notes(database)) == (0, ["a1", "a1"], ["a1"])
+
+
+@on_postgresql
+def test_a_hung_handler_frees_its_reserved_connection(new_engine, database, time_out, wake):
+    engine = new_engine(pool_size=1, max_overflow=0)
+    refusals = Refusals(1)
+    sa.event.listen(engine, "do_connect", refusals)
+    app = an_app(engine)
+
+    @app.subscriber("pdf", timeout=HOUR, retry=ONCE)
+    def render(event: Step, session: orm.Session):
+        if refusals.remaining:
+            engine.dispose()
+        elif event.label == "a1":
+            time_out()
+            wake.wait(PATIENCE.total_seconds())
+        session.add(Note(label=event.label))
+
+    with app:
+        publish(app, "a1")
+        eventually(lambda: states(database) == [("FAILED", 1)])
+        assert engine.pool.checkedout() == 0
+        publish(app, "b1")
+        eventually(lambda: notes(database) == ["b1"])
+        wake.set()
+        eventually(lambda: not has_abandoned_handler(app))
+
+
+@attrs.define
+class LazyCalls:
+    """Runs lazy transactions, and notes how many connections each handler finds checked out."""
+
+    engine: sa.Engine
+    is_refusing: threading.Event = attrs.Factory(threading.Event)
+    checked_out: list = attrs.Factory(list)
+    sessions: orm.sessionmaker = attrs.field(init=False)
+    transactions: HandlerTransactions = attrs.field(init=False)
+
+    def __attrs_post_init__(self):
+        self.sessions = orm.sessionmaker(self.engine)
+        self.transactions = HandlerTransactions(self.sessions, TABLES.deliveries, is_lazy=True)
+        sa.event.listen(self.engine, "do_connect", self._refuse)
+
+    def run(self, event, handler=lambda _: None):
+        def call(session):
+            self.checked_out.append((event, self.engine.pool.checkedout()))
+            handler(session)
+
+        def mark(connection):
+            connection.execute(sa.select(1))
+
+        self.transactions.run(mark, call, (event,))
+
+    def fail_to_connect(self, *events):
+        self.engine.dispose()
+        self.is_refusing.set()
+        for event in events:
+            with pytest.raises(InboxUnavailableError):
+                self.run(event)
+        self.is_refusing.clear()
+
+    def _refuse(self, *_):
+        if self.is_refusing.is_set():
+            raise TokenError
+
+
+@pytest.fixture
+def calls(new_engine):
+    return LazyCalls(new_engine(pool_size=1, max_overflow=0, pool_timeout=1))
+
+
+@on_postgresql
+def test_handlers_connect_lazily_again_except_for_the_event_that_has_failed(calls):
+    calls.fail_to_connect("failed", "held back")
+
+    for event in ("first", "second", "failed", "failed"):
+        calls.run(event)
+
+    assert calls.checked_out == [
+        ("failed", 0),
+        ("first", 1),
+        ("second", 0),
+        ("failed", 1),
+        ("failed", 0),
+    ]
+
+
+@on_postgresql
+def test_the_transaction_still_begins_at_the_first_use(calls):
+    tenants = []
+    sa.event.listen(
+        calls.sessions, "after_begin", lambda session, *_: tenants.append(session.info["tenant"])
+    )
+    calls.fail_to_connect("event")
+
+    calls.run("event", lambda session: session.info.update(tenant="acme"))
+
+    assert tenants == ["acme"]
+
+
+@on_postgresql
+def test_a_handler_that_fails_returns_its_reserved_connection(calls):
+    calls.fail_to_connect("event")
+
+    with pytest.raises(ZeroDivisionError):
+        calls.run("event", lambda _: 1 / 0)
+
+    assert (calls.checked_out[-1], calls.engine.pool.checkedout()) == (("event", 1), 0)
