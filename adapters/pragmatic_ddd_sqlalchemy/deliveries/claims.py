@@ -1,18 +1,21 @@
 """Claims due queues, and recovers those whose lease has expired.
 
 A claim reads only due queues and their first deliveries, so its cost does not depend on the backlog
-or on the deliveries behind dead letters.
+or on retries and dead letters. With ``latest_only``, it also searches; see ``blocked_queues``.
 
 An expired lease does not show which delivery was running, so it uses no attempt. Recovery counts a
 takeover for each claimed delivery, which fences the previous owner. It keeps the recorded starts,
 as the evidence of crashes, unless an outage or a shutdown explains the expiry.
+
+Releasing a queue wakes the queues that wait for it with ``depends_on``. Recovery cannot, because
+it does not know which deliveries were finished. A dependent therefore also checks by itself.
 """
 
 import datetime as dt
 import functools
 import logging
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 import attrs
@@ -36,7 +39,7 @@ from pragmatic_ddd_sqlalchemy.deliveries.fairness import (
     FairLines,
     place_before_line,
 )
-from pragmatic_ddd_sqlalchemy.deliveries.queues import QueueRows
+from pragmatic_ddd_sqlalchemy.deliveries.queues import DeliveryOfMessage, QueueRows
 from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import SubscriptionRows
 from pragmatic_ddd_sqlalchemy.deliveries.superseding import Superseder
 from pragmatic_ddd_sqlalchemy.durable.claim_tokens import (
@@ -62,9 +65,9 @@ from pragmatic_ddd_sqlalchemy.statements.table_sql import TableSql
 _logger = logging.getLogger(__name__)
 
 _LOCKED_WAIT = dt.timedelta(milliseconds=50)
-# A dependency wakes its dependents. They also check by themselves, in case it crashed in between.
 _MIN_DEPENDENCY_WAIT = dt.timedelta(seconds=1)
 _MAX_DEPENDENCY_WAIT = dt.timedelta(minutes=5)
+_MAX_BLOCKED_DEPENDENCY_WAIT = dt.timedelta(hours=1)
 _MAX_POSTPONED_QUEUES = 200
 _MAX_COLUMNS = 250  # PostgreSQL rejects more than 1,664 in a result, and SQLite more than 2,000
 
@@ -161,7 +164,7 @@ class Claimer:
     def has_work(self, connection: sa.Connection, group: Group, request: ClaimRequest) -> bool:
         """Return whether a subscriber has a claimed queue, or could claim one."""
         is_active = group.is_active(request.subscriber)
-        if is_active and self._superseder.has_work(connection, group, request):
+        if is_active and self._superseder.has_work(connection, group, request, is_exhaustive=True):
             return True
         text = _ANY_WORK if is_active else _ANY_RUNNING
         return self._query(connection, text, group, request).first() is not None
@@ -197,7 +200,7 @@ class Claimer:
     ) -> Claim | None:
         if (paused := _claim_if_paused(group, request.subscriber)) is not None:
             return paused
-        if self._superseder.has_work(connection, group, request):
+        if self._superseder.has_work(connection, group, request, is_exhaustive=False):
             return None
         due_at = self._query(connection, _NEXT_DUE, group, request).scalar()
         if due_at is not None and utc(due_at) <= group.now:
@@ -330,7 +333,7 @@ class Claimer:
                     )
                 )
             elif (head := rows.get((key, queue["head"]))) and head["id"] in waiting:
-                parked[key] = _next_dependency_check(head, group.now)
+                parked[key] = waiting[head["id"]]
             else:
                 outdated.append(queue | {"due_at": None})  # it loses any place in a fair line
         lease = {"claim_token": token, "due_at": time_text(connection, group.now + self._lease)}
@@ -357,9 +360,7 @@ class Claimer:
         heads = self._heads.fetch(connection, positions)
         waiting = self._waiting_for_dependencies(connection, group, request, heads)
         next_checks = {
-            head["queue_key"]: _next_dependency_check(head, group.now)
-            for head in heads
-            if head["id"] in waiting
+            head["queue_key"]: waiting[head["id"]] for head in heads if head["id"] in waiting
         }
         self._queues.postpone(connection, next_checks)
 
@@ -369,15 +370,29 @@ class Claimer:
         group: Group,
         request: ClaimRequest,
         rows: Sequence[_DependentDelivery],
-    ) -> set[int]:
+    ) -> dict[int, dt.datetime]:
+        """Return the time of the next check for each delivery that must wait, by its id."""
         needs = [
-            (row["id"], row["message_id"], name)
-            for row in rows
-            for name in request.dependencies.get(row["event_type"], ())
+            (row, name) for row in rows for name in request.dependencies.get(row["event_type"], ())
         ]
-        message_ids = (message_id for _, message_id, _ in needs)
-        unfinished = self._queues.unfinished(connection, group.name, message_ids)
-        return {row_id for row_id, message_id, name in needs if (message_id, name) in unfinished}
+        message_ids = (row["message_id"] for row, _ in needs)
+        if not (unfinished := self._queues.unfinished_rows(connection, group.name, message_ids)):
+            return {}
+        dependents = group.dependents()
+        next_checks: dict[int, dt.datetime] = {}
+        for row, name in needs:
+            if (dependency := unfinished.get((row["message_id"], name))) is None:
+                continue
+            age = group.now - utc(row["due_at"])
+            # A release reads the stored subscriptions, which another deployment may overwrite.
+            if request.subscriber in dependents.get(name, ()):
+                # A crash loses a wake-up, but it also delays other events by a whole lease.
+                wait = min(max(age, self._lease / 2), _longest_wait(dependency, group.now))
+            else:
+                wait = min(age, _MAX_DEPENDENCY_WAIT)
+            check_at = group.now + max(wait, _MIN_DEPENDENCY_WAIT)
+            next_checks[row["id"]] = max(check_at, next_checks.get(row["id"], check_at))
+        return next_checks
 
     def _runnable(  # noqa: PLR0917  # the state of one claim
         self,
@@ -386,7 +401,7 @@ class Claimer:
         request: ClaimRequest,
         queue: QueueRow,
         rows: Mapping[tuple[str, int | None], ClaimRow],
-        waiting: set[int],
+        waiting: Collection[int],
     ) -> list[ClaimedDelivery]:
         """Return a queue's deliveries up to the first that cannot run now."""
         found: list[ClaimedDelivery] = []
@@ -499,9 +514,12 @@ def _shares(queues: Sequence[QueueRow], request: ClaimRequest) -> list[QueueRow]
     return shares
 
 
-def _next_dependency_check(head: _DependentDelivery, now: dt.datetime) -> dt.datetime:
-    age = now - utc(head["due_at"])
-    return now + min(max(age, _MIN_DEPENDENCY_WAIT), _MAX_DEPENDENCY_WAIT)
+def _longest_wait(dependency: DeliveryOfMessage, now: dt.datetime) -> dt.timedelta:
+    """A dependency has no wake-up to lose before it can run. A replay wakes its dependents."""
+    if dependency["status"] == DeliveryStatus.FAILED:
+        return _MAX_BLOCKED_DEPENDENCY_WAIT
+    until_due = utc(dependency["due_at"]) - now
+    return min(max(until_due, _MAX_DEPENDENCY_WAIT), _MAX_BLOCKED_DEPENDENCY_WAIT)
 
 
 def _positions(queues: Sequence[QueueRow]) -> list[QueuePosition]:

@@ -18,10 +18,11 @@ newer, or else ``occurred_at``, and then the arrival. An alias counts as the sam
 """
 
 import datetime as dt
+import functools
 import json
 import logging
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import NamedTuple
+from typing import TYPE_CHECKING
 
 import attrs
 import sqlalchemy as sa
@@ -30,9 +31,9 @@ from pragmatic_ddd.application.durable.isolation import MAX_ISOLATED_CRASHES
 from pragmatic_ddd.application.events.wire_format import occurred_at_in
 from pragmatic_ddd.ports.deliveries import ClaimRequest, DeliveryStatus
 from pragmatic_ddd.ports.message_headers import AGGREGATE_EPOCH, OCCURRED_AT
-from pragmatic_ddd.ports.timers import TICK_AGGREGATE_TYPE
-from pragmatic_ddd_sqlalchemy.backends.selection import backend_of, force_index
+from pragmatic_ddd_sqlalchemy.backends.selection import force_index
 from pragmatic_ddd_sqlalchemy.deliveries.queues import QueueRows
+from pragmatic_ddd_sqlalchemy.deliveries.selection import can_be_superseded, is_tick
 from pragmatic_ddd_sqlalchemy.durable.group import Group
 from pragmatic_ddd_sqlalchemy.durable.rows import (
     DeliveryId,
@@ -40,16 +41,14 @@ from pragmatic_ddd_sqlalchemy.durable.rows import (
     QueueRow,
     StoredTime,
 )
-from pragmatic_ddd_sqlalchemy.durable.tables import (
-    QUEUE_INDEX,
-    STATUS_INDEX,
-    DurableTables,
-    hashed_key,
-)
+from pragmatic_ddd_sqlalchemy.durable.tables import QUEUE_INDEX, DurableTables
 from pragmatic_ddd_sqlalchemy.primitives.sql import as_rows, column_names
 from pragmatic_ddd_sqlalchemy.rows import truncated, utc
 from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql, time_text
 from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
+
+if TYPE_CHECKING:
+    from pragmatic_ddd_sqlalchemy.deliveries.blocked_queues import BlockedQueues
 
 _logger = logging.getLogger(__name__)
 
@@ -59,7 +58,6 @@ _STEP_QUEUES = 100
 _PAYLOAD_START_LENGTH = 4096  # as far as occurred_at_in searches
 # A stored format: see ADR 0040.
 _SUPERSEDED_BY = "latest_only: superseded by event "
-_BLOCKING = (DeliveryStatus.RETRYING.value, DeliveryStatus.FAILED.value)
 _TICKS = frozenset[str]()  # stands for all event names, since a queue has only one schedule
 
 
@@ -80,12 +78,6 @@ class _CandidateColumns(DeliveryReference):
 class _CandidateRow(_CandidateColumns):
     payload_start: str | None
     is_tick: bool
-
-
-class _BlockedQueue(NamedTuple):
-    key: str
-    head_id: int  # or its negated position, which is never an id
-    tail: int
 
 
 @attrs.frozen(kw_only=True, eq=False)
@@ -154,13 +146,21 @@ class Superseder:
         self._mark_replacement = deliveries.update("status_at")
         self._set_due_time = deliveries.update("due_at")
         self._set_crashes = deliveries.update("takeovers is_started")
-        # By subscriber. Examining these again would fill every step, and starve the other queues.
-        self._without_successor: dict[str, set[_BlockedQueue]] = {}
 
-    def has_work(self, connection: sa.Connection, group: Group, request: ClaimRequest) -> bool:
-        """Return whether ``unblock`` has a queue to examine."""
-        examined = self._without_successor.get(request.subscriber, set())
-        return bool(self._blocked(connection, group, request) - examined)
+    @functools.cached_property
+    def _blocked(self) -> "BlockedQueues":
+        # Most applications never need this module.
+        from pragmatic_ddd_sqlalchemy.deliveries.blocked_queues import BlockedQueues
+
+        return BlockedQueues(self._tables)
+
+    def has_work(
+        self, connection: sa.Connection, group: Group, request: ClaimRequest, *, is_exhaustive: bool
+    ) -> bool:
+        """Return whether ``unblock`` has a queue to examine; see ``BlockedQueues.search``."""
+        return bool(request.latest_only) and self._blocked.search(
+            connection, group, request, is_exhaustive=is_exhaustive
+        )
 
     def unblock(
         self,
@@ -173,10 +173,10 @@ class Superseder:
 
         ``recover`` gets the locked queues whose lease has expired.
         """
-        blocked = self._blocked(connection, group, request)
-        examined = blocked & self._without_successor.get(request.subscriber, set())
-        keys = [queue.key for queue in blocked - examined]
-        locked, _ = self._queues.lock(connection, keys[:_STEP_QUEUES])
+        if not self.has_work(connection, group, request, is_exhaustive=False):
+            return False
+        blocked = self._blocked.take(request.subscriber, _STEP_QUEUES)
+        locked, _ = self._queues.lock(connection, {queue.key for queue in blocked})
         expired = [queue for queue in locked.values() if _has_expired(queue, group.now)]
         recover(expired)
         unclaimed = {key: queue for key, queue in locked.items() if not queue["claim_token"]}
@@ -184,8 +184,10 @@ class Superseder:
         # Only unchanged queues are remembered, because the transaction may be rolled back.
         to_change = {candidate.row["queue_key"] for candidate in step.successors}
         unchanged = unclaimed.keys() - to_change - step.incomplete
-        examined |= {queue for queue in blocked if queue.key in unchanged}
-        self._without_successor[request.subscriber] = examined
+        self._blocked.ignore(
+            request.subscriber, [queue for queue in blocked if queue.key in unchanged]
+        )
+        self._defer_for_locked_dependents(connection, group, request, step)
         changed = self._apply(connection, group, request, step)
         return bool(changed or unchanged or expired)
 
@@ -207,45 +209,42 @@ class Superseder:
             if queue["queue_key"] not in step.incomplete
         ]
 
-    def _blocked(
-        self, connection: sa.Connection, group: Group, request: ClaimRequest
-    ) -> set[_BlockedQueue]:
-        """Return the queues in which a delivery waits behind one that cannot be claimed.
+    def _defer_for_locked_dependents(
+        self, connection: sa.Connection, group: Group, request: ClaimRequest, step: _Step
+    ) -> None:
+        """Leave a step to the next claim if it could not wake a dependent.
 
-        That is a retry, a dead letter, or a tick of a class that the subscriber no longer takes.
+        The dependent of a retry or a dead letter may not check by itself for an hour.
         """
-        if not request.latest_only:
-            return set()
-        delivery = self._tables.deliveries.c
-        queue = self._tables.queues.c
-        # Not a join, which a planner could start from all queues.
-        tail = (
-            sa.select(queue.tail)
-            .where(queue.queue_key == delivery.queue_key, queue.claim_token.is_(None))
-            .scalar_subquery()
-        )
-        query = sa.select(delivery.queue_key, delivery.id, tail).where(
-            delivery.status.in_(_BLOCKING),
-            delivery.consumer_group == group.name,
-            delivery.subscriber == request.subscriber,
-            _can_be_superseded(self._tables.deliveries, request),
-            tail > delivery.seq + 1,
-        )
-        query = force_index(query, self._tables.deliveries, STATUS_INDEX)
-        if not request.schedules:
-            return {_BlockedQueue(*row) for row in connection.execute(query)}
-        keys = [
-            hashed_key(group.name, request.subscriber, TICK_AGGREGATE_TYPE, schedule)
-            for schedule in sorted(request.schedules)
-        ]
-        now = backend_of(connection.dialect).operations.comparable_time(group.now)
-        with_former_class = sa.select(queue.queue_key, -queue.head, queue.tail).where(
-            queue.queue_key.in_(keys),
-            queue.event_type.not_in(sorted(request.dependencies)),
-            queue.due_at <= now,
-            queue.tail > queue.head + 1,
-        )
-        return {_BlockedQueue(*row) for row in connection.execute(query.union(with_former_class))}
+        dependents = self._dependent_queues(connection, group, request, step.successors)
+        _, busy = self._queues.lock(connection, set().union(*dependents.values()))
+        deferred = {key for key, keys in dependents.items() if not busy.isdisjoint(keys)}
+        step.successors = {
+            candidate: successor
+            for candidate, successor in step.successors.items()
+            if candidate.row["queue_key"] not in deferred
+        }
+        step.replacements.intersection_update(step.successors.values())
+
+    def _dependent_queues(
+        self,
+        connection: sa.Connection,
+        group: Group,
+        request: ClaimRequest,
+        candidates: Collection[_Candidate],
+    ) -> dict[str, set[str]]:
+        """Return the keys of the queues that may wait for these deliveries, by their own queue."""
+        if not (dependents := group.dependents().get(request.subscriber)):
+            return {}
+        own_keys = {
+            candidate.row["message_id"]: candidate.row["queue_key"] for candidate in candidates
+        }
+        found: dict[str, set[str]] = {}
+        unfinished = self._queues.unfinished(connection, group.name, own_keys)
+        for (message_id, name), key in unfinished.items():
+            if name in dependents:
+                found.setdefault(own_keys[message_id], set()).add(key)
+        return found
 
     def _plan(
         self,
@@ -288,12 +287,12 @@ class Superseder:
             sa.select(
                 *table.c[column_names(_CandidateColumns)],
                 payload_start.label("payload_start"),
-                _is_tick(table, request).label("is_tick"),
+                is_tick(table, request).label("is_tick"),
             )
             .where(
                 table.c.queue_key == queue["queue_key"],
                 table.c.seq >= queue["head"],
-                _can_be_superseded(table, request),
+                can_be_superseded(table, request),
             )
             .order_by(table.c.seq)
             .limit(_STEP_DELIVERIES)
@@ -360,13 +359,9 @@ class Superseder:
         crashes = _inherited_crashes(skipped, step.successors)
         self._set_crashes.execute(connection, [row for row in crashes if row["id"] in locked])
         changed = {candidate.row["queue_key"] for candidate in skipped}
-        to_wake = set()
-        if dependents := group.dependents().get(request.subscriber):
-            message_ids = (candidate.row["message_id"] for candidate in skipped)
-            unfinished = self._queues.unfinished(connection, group.name, message_ids)
-            to_wake = {key for (_, name), key in unfinished.items() if name in dependents}
+        to_wake = self._dependent_queues(connection, group, request, skipped)
         # A dependent whose queue is locked checks again by itself.
-        queues, _ = self._queues.lock(connection, changed | to_wake)
+        queues, _ = self._queues.lock(connection, changed.union(*to_wake.values()))
         self._queues.reschedule(
             connection, [queue for queue in queues.values() if not queue["claim_token"]]
         )
@@ -393,23 +388,6 @@ def own_error(last_error: str | None) -> str:
     """Return the last error of a delivery, without the note that it was superseded."""
     text = last_error or ""
     return text.partition("; ")[2] if text.startswith(_SUPERSEDED_BY) else text
-
-
-def _can_be_superseded(deliveries: sa.Table, request: ClaimRequest) -> sa.ColumnElement[bool]:
-    """An enqueued job must run, even if it has the class and the key of a cron job."""
-    unrestricted = set(request.latest_only) - {job_name for job_name, _ in request.ticks_only}
-    is_tick = _is_tick(deliveries, request)
-    return is_tick | deliveries.c.event_type.in_(sorted(unrestricted)) if unrestricted else is_tick
-
-
-def _is_tick(deliveries: sa.Table, request: ClaimRequest) -> sa.ColumnElement[bool]:
-    if not request.schedules:
-        return sa.false()
-    return sa.and_(
-        deliveries.c.aggregate_type == TICK_AGGREGATE_TYPE,
-        deliveries.c.aggregate_id.in_(sorted(request.schedules)),
-        *(deliveries.c.event_type != name for name in sorted(request.never_ticks)),
-    )
 
 
 def _has_expired(queue: QueueRow, now: dt.datetime) -> bool:
