@@ -320,7 +320,10 @@ class DurableDeliveries:
 
     def _run_claim(self, subscriber: DurableSubscriber) -> bool:
         """Handle one claim, and return whether another may find more."""
-        (claim,) = self._store.claim([subscriber.request(MAX_BATCH_SIZE)])
+        request = subscriber.request(MAX_BATCH_SIZE)
+        if request.latest_only:
+            self._store.has_work([request])  # a claim's own search continues only in real time
+        (claim,) = self._store.claim([request])
         if not claim.queues:
             return claim.next_in == dt.timedelta()
         while ready := [queue for queue in claim.queues if queue.may_continue]:
