@@ -10,6 +10,7 @@ from typing import Annotated
 import attrs
 import typer
 
+from pragmatic_ddd_app.catalogue.model import catalogue_of
 from pragmatic_ddd_cli import options
 from pragmatic_ddd_cli.targets import required_application
 from pragmatic_ddd_cli.terminal import (
@@ -66,7 +67,8 @@ def lock(
     except MissingUpcastersError as error:
         return _report(_missing_upcasters(error, Direction.STORED))
     found = breaks = checker.check(locked or {})
-    breaks = _without(breaks, Direction.CONSUMERS, consumers_ready or (), "--consumers-ready")
+    ready = _without_received(consumers_ready or (), checker)
+    breaks = _without(breaks, Direction.CONSUMERS, ready, "--consumers-ready")
     breaks = _without(breaks, Direction.STORED, forget or (), "--forget")
     if breaks:
         _report(breaks)
@@ -114,6 +116,10 @@ def check(
     """Exit with 1 if a change breaks stored events or deployed consumers.
 
     It connects to nothing, and exits with 2 for an invalid file or option.
+
+    If all subscribers of an event read it from other topics than the service's own, the event
+    counts as received. The service must still read its earlier schemas, but a change cannot break
+    other consumers. This does not apply to jobs and timeouts, or without a broker.
 
     The JSON result has `ok`, `unlocked` and `breaks`. Each break has `event`, `problem`, `fix` and
     a `direction`, which is `stored`, `consumers` or `producer`.
@@ -186,7 +192,7 @@ def _check_names(
 
 def _checker(app: str | None, command: str) -> ContractChecker:
     try:
-        serializer = required_application(app, command).outbox.encoding.serializer
+        application = required_application(app, command)
     except CommandError as error:
         cause: BaseException | None = error
         while cause is not None and not isinstance(cause, MissingUpcastersError):
@@ -194,6 +200,7 @@ def _checker(app: str | None, command: str) -> ContractChecker:
         if cause is None:
             raise
         raise cause from None
+    serializer = application.outbox.encoding.serializer
     if not isinstance(serializer, OrjsonEventSerializer) or any(
         getattr(type(serializer), name) is not getattr(OrjsonEventSerializer, name)
         for name in ("serialize", "deserialize")
@@ -203,7 +210,8 @@ def _checker(app: str | None, command: str) -> ContractChecker:
             f"{type(serializer).__name__}: test it by decoding stored payloads instead",
             USAGE_ERROR,
         )
-    return ContractChecker(serializer)
+    received = {event.name for event in catalogue_of(application).events if event.is_received}
+    return ContractChecker(serializer, received)
 
 
 def _missing_upcasters(error: MissingUpcastersError, direction: Direction) -> list[Break]:
@@ -216,6 +224,14 @@ def _missing_upcasters(error: MissingUpcastersError, direction: Direction) -> li
         )
         for event, version in error.missing
     ]
+
+
+def _without_received(consumers_ready: Sequence[str], checker: ContractChecker) -> list[str]:
+    """Releases up to 0.9.0 required the option for a received event, so it must not fail."""
+    for name in consumers_ready:
+        if name in checker.received:
+            print_remark(f"--consumers-ready is not needed: this service only receives {name}")
+    return [name for name in consumers_ready if name not in checker.received]
 
 
 def _without(

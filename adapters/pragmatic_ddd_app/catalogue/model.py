@@ -57,6 +57,8 @@ class CatalogueEvent:
     Attributes:
         schema: The JSON Schema of its payload, if the serializer has one.
         is_published: Whether the application may publish it. No declaration says that it does.
+        is_received: Whether only other services write it, because all its subscribers take it from
+            other topics. A job or a timeout never counts as received.
         topic: Where it would be published, if there are topics.
         schedules: The name, cron expression and time zone of each recurrence.
         broadcast_by: The subscribers that send it, if it is a broadcast.
@@ -67,6 +69,7 @@ class CatalogueEvent:
     version: int
     is_published: bool
     topic: str | None
+    is_received: bool = False
     description: str = ""
     aliases: Sequence[str] = ()
     schema: Json | None = None
@@ -143,10 +146,13 @@ def _event(
         is_published = isinstance(java, JavaFormat) and event in java.send_to
     if issubclass(event, Job):  # other services can read it, but it is not meant for them
         is_published = False
+    has_timeout = any(receiver.is_timeout for receiver in receivers)
+    is_written_here = is_published or issubclass(event, Job) or has_timeout or bool(schedules)
     found = CatalogueEvent(
         name=event.event_type,
         version=event.event_version,
         is_published=is_published,
+        is_received=bool(is_only_received) and not is_written_here,
         topic=topic if is_published else None,
         description=_docstring(event),
         aliases=event.event_aliases,

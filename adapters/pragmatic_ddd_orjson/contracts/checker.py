@@ -43,10 +43,13 @@ class ContractChecker:
 
     Attributes:
         written: The current contracts, without integration events, which other services own.
+        received: The names of the events that this code only reads. They are locked, because they
+            can be stored, but only their producer can break other consumers.
     """
 
-    def __init__(self, serializer: OrjsonEventSerializer) -> None:
+    def __init__(self, serializer: OrjsonEventSerializer, received: Collection[str] = ()) -> None:
         self._serializer = serializer
+        self.received = received
         self.written: Lock = {}
         self._readers: dict[str, Revision] = {}
         self._rules: dict[str, FieldRules] = {}
@@ -152,11 +155,17 @@ class ContractChecker:
         return result
 
     def _stored_breaks(self, lock: Lock) -> Iterator[Break]:
-        fix = "undo the change, give a new field a default, or add a version with an upcaster"
+        current_names = _owners(self.written)
         for name, owner in _owners(lock).items():
             if name not in lock and name in self._readers:
                 continue  # an alias from before the first lock has no schema
-            other = f"; if no such event is stored any more, run `events lock --forget {name}`"
+            fix = "undo the change, give a new field a default, or add a version with an upcaster"
+            condition = "no such event is stored any more"
+            if current_names.get(name) in self.received:
+                # Only the producer can add a version, and only its lock has all the fields.
+                fix = "undo the change, or give a new field a default"
+                condition = "`events check --producer FILE` passes"
+            other = f"; if {condition}, run `events lock --forget {name}`"
             for revision in lock.get(name, lock[owner]).revisions:
                 for problem, advice in self._unreadable(name, revision):
                     yield Break(name, Direction.STORED, problem, (advice or fix) + other)
@@ -252,6 +261,8 @@ class ContractChecker:
     def _consumer_breaks(self, lock: Lock) -> Iterator[Break]:
         owners = _owners(lock)
         for name in lock | self.written:
+            if name in self.received:
+                continue
             accept = f"then run `events lock --consumers-ready {name}`"
             for problem, fix in self._consumer_problems(name, lock, owners):
                 yield Break(name, Direction.CONSUMERS, problem, f"{fix}, {accept}")
