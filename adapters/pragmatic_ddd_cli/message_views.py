@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 import attrs
 
 from pragmatic_ddd.ports import OutboxEntry
+from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd_cli.terminal import print_fields, print_line, print_table
 from pragmatic_ddd_cli.views import shortened
 from pragmatic_ddd_sqlalchemy.operations import (
@@ -13,6 +14,7 @@ from pragmatic_ddd_sqlalchemy.operations import (
     DeliveryEntry,
     JobView,
     MessageDetail,
+    Outcome,
 )
 from pragmatic_ddd_sqlalchemy.operations.nearby_messages import PartialMessageDetail
 
@@ -20,6 +22,7 @@ Entry = OutboxEntry | DeliveryEntry
 
 _MAX_NAMES = 3
 _UNREADABLE = "(not readable)"
+_NOT_KEPT = "(not kept after handling)"
 
 
 def job_json(view: JobView) -> dict[str, object]:
@@ -96,12 +99,13 @@ def print_entries(entries: Sequence[Entry], views: Mapping[str, JobView]) -> Non
     print_jobs([views[message_id] for message_id in ids if message_id in views], entries)
 
 
-def print_job(view: JobView) -> None:
+def print_job(view: JobView, *, is_in_outbox: bool) -> None:
     """Print the outcome, the user's fields, and each subscriber's state with its traceback."""
+    no_fields = _NOT_KEPT if view.outcome is Outcome.DONE and not is_in_outbox else _UNREADABLE
     summary: dict[str, object] = {
         "job" if view.is_job else "event": f"{view.event_type} {view.message_id}",
         "outcome": _outcome_of(view),
-        "fields": _UNREADABLE if view.fields is None else view.summary or None,
+        "fields": no_fields if view.fields is None else view.summary or None,
     }
     if view.key is not None:
         summary["key" if view.is_job else "aggregate"] = view.key
@@ -138,7 +142,8 @@ def print_detail(detail: MessageDetail | DeliveryDetail, views: Mapping[str, Job
     print_line(
         "In the outbox:" if isinstance(detail, MessageDetail) else "In the subscriber's queue:"
     )
-    print_fields(fields | headers | {"payload": message.payload.decode()})
+    is_done = detail.entry.status == DeliveryStatus.DONE
+    print_fields(fields | headers | {"payload": _NOT_KEPT if is_done else message.payload.decode()})
     if len(detail.timeline) > 1:
         print_line()
         print_line(f"Timeline of {message.aggregate_type} {message.aggregate_id}:")

@@ -25,12 +25,18 @@ from pragmatic_ddd_sqlalchemy.operations import (
     Outcome,
 )
 from pragmatic_ddd_sqlalchemy.operations.jobs.fields import parse_fields
+from pragmatic_ddd_sqlalchemy.operations.jobs.received import may_have_received_events
 from pragmatic_ddd_sqlalchemy.operations.jobs.search import parse_cursor
 from pragmatic_ddd_sqlalchemy.operations.jobs.views import SCHEDULED_ID_HINT
 from pragmatic_ddd_sqlalchemy.operations.nearby_messages import (
     PARTIAL_TIMELINE,
     PartialMessageDetail,
     message_with_neighbors,
+)
+
+_WHERE_TO_FIND = (
+    "run `pragmatic-ddd history show AGGREGATE_TYPE ID`, or "
+    "`pragmatic-ddd list --subscriber NAME --aggregate ID`"
 )
 
 
@@ -108,17 +114,15 @@ def list_messages(
     `next_after` for --after, `stopped_early` and `unreadable`. Of a row's keys, these items have
     only `message_id`, `event_type`, `aggregate_type`, `aggregate_id`, `created_at` and `error`.
 
+    Events from other services are not in the outbox, so `list` has them only with --subscriber, and
+    --field finds them only until they are done or skipped. If the service may have such events, a
+    remark on standard error says so. `history show` lists them.
+
     If the database user may not read the `durable_…` tables, `list` and `show` print a warning and
     report only the outbox. Scheduled jobs are then missing, and a job that has failed in a
     subscriber is `published`.
     """
-    valid = [status.value for status in (OutboxStatus if subscriber is None else DeliveryStatus)]
-    if invalid := [status for status in statuses or () if status not in valid]:
-        scope = "without" if subscriber is None else "with"
-        problem = f"{scope} --subscriber, expected one of {', '.join(valid)}, got {invalid[0]}"
-        raise CommandError(f"--status: {problem}", USAGE_ERROR)
-    if unconfirmed and subscriber is not None:
-        raise CommandError("--unconfirmed applies only to the outbox", USAGE_ERROR)
+    _check_statuses(statuses or (), subscriber, unconfirmed=unconfirmed)
     of_one_table = {
         "--status": statuses,
         "--unconfirmed": unconfirmed,
@@ -138,6 +142,9 @@ def list_messages(
             found = target.jobs(group).search(fields, where, limit=limit, after=after)
             jobs = _of_subscriber(found.jobs, subscriber)
             _print_search(attrs.evolve(found, jobs=tuple(jobs.values())), as_json=as_json)
+            if may_have_received_events(target.jobs(group)):
+                omitted = "any events from other services that are done or skipped"
+                print_remark(f"not searched: {omitted}; {_WHERE_TO_FIND}")
             return
         source = target.messages(subscriber, group, mentions_dead_letters=False)
         if isinstance(source, DeliveryOperations):
@@ -157,6 +164,9 @@ def list_messages(
         shows_failures = any(view.outcome is Outcome.FAILED for view in views.values())
         if subscriber is None and (statuses or error or not shows_failures):
             target.mention_durable_dead_letters()
+        is_about_outbox = bool(statuses or unconfirmed or error)
+        if subscriber is None and not is_about_outbox and may_have_received_events(target.jobs()):
+            print_remark(f"not included: any events from other services; {_WHERE_TO_FIND}")
     if as_json:
         messages = [message_views.entry_json(entry, views) for entry in page.entries]
         print_json({"messages": messages, "next_after_id": page.next_after_id})
@@ -196,6 +206,9 @@ def show(
     A `DONE` delivery keeps no payload, headers or traceback. If there is no such row, as for a
     scheduled job, the result has only the keys of a search with --field.
 
+    The payload of another service's event is not kept after handling. To read it, run `show` with
+    the same id in the service that published it.
+
     Like `list`, it reports only the outbox if the database user may not read the durable tables.
     """
     detail: MessageDetail | DeliveryDetail | None
@@ -215,13 +228,25 @@ def show(
     if as_json:
         print_json(message_views.detail_json(view, detail, views))
     elif detail is None:
-        message_views.print_job(view)
+        message_views.print_job(view, is_in_outbox=False)
         message_views.print_all_fields(view)
     else:
-        message_views.print_job(view)
+        message_views.print_job(view, is_in_outbox=isinstance(detail, MessageDetail))
         message_views.print_detail(detail, views)
     if isinstance(detail, PartialMessageDetail):
         print_remark(PARTIAL_TIMELINE)
+
+
+def _check_statuses(
+    statuses: Sequence[Status], subscriber: str | None, *, unconfirmed: bool
+) -> None:
+    valid = [status.value for status in (OutboxStatus if subscriber is None else DeliveryStatus)]
+    if invalid := [status for status in statuses if status not in valid]:
+        scope = "without" if subscriber is None else "with"
+        problem = f"{scope} --subscriber, expected one of {', '.join(valid)}, got {invalid[0]}"
+        raise CommandError(f"--status: {problem}", USAGE_ERROR)
+    if unconfirmed and subscriber is not None:
+        raise CommandError("--unconfirmed applies only to the outbox", USAGE_ERROR)
 
 
 def _checked_fields(

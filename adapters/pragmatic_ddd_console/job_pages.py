@@ -27,6 +27,7 @@ from pragmatic_ddd_sqlalchemy.operations import (
 from pragmatic_ddd_sqlalchemy.operations.jobs.by_outcome import possible_outcomes, search_by_outcome
 from pragmatic_ddd_sqlalchemy.operations.jobs.cancel_report import NotCancelled
 from pragmatic_ddd_sqlalchemy.operations.jobs.fields import parse_fields
+from pragmatic_ddd_sqlalchemy.operations.jobs.received import may_have_received_events
 from pragmatic_ddd_sqlalchemy.operations.jobs.views import SCHEDULED_ID_HINT
 from pragmatic_ddd_sqlalchemy.operations.nearby_messages import (
     PARTIAL_TIMELINE,
@@ -106,7 +107,15 @@ class JobPages:
             page = self.jobs.search(fields, where, after=after)
         else:
             page = search_by_outcome(self.jobs, Outcome(outcome), where, fields=fields, after=after)
-        return self._list(visit, page, outcome=outcome)
+        # Only a search by field needs the payloads, and it reads only unfinished deliveries.
+        may_be_finished = outcome in (None, Outcome.DONE, Outcome.CANCELLED)
+        return self._list(
+            visit,
+            page,
+            outcome=outcome,
+            omits_received=fields and may_be_finished and may_have_received_events(self.jobs),
+            aggregate_id=fields.get("aggregate_id", where.aggregate_id),
+        )
 
     def _search_outbox(self, visit: Visit, where: MessageFilter, status: str | None) -> Response:
         after_id = visit.number("after")
@@ -122,7 +131,15 @@ class JobPages:
             stopped_early=False,
             unreadable=0,
         )
-        return self._list(visit, page, status=status, entries=entries)
+        is_search = not status and where != MessageFilter()
+        return self._list(
+            visit,
+            page,
+            status=status,
+            entries=entries,
+            omits_received=is_search and may_have_received_events(self.jobs),
+            aggregate_id=where.aggregate_id,
+        )
 
     def _list(self, visit: Visit, page: JobPage, **selection: object) -> Response:
         values = {"outcome": None, "status": None, "entries": {}} | selection

@@ -133,7 +133,8 @@ class JobOperations:
         """Return up to ``limit`` jobs and events whose payloads have all the given values.
 
         It reads the newest 250,000 rows each of the timers, the outbox and the unfinished
-        deliveries. Pass the result's ``next_after`` as ``after`` to read older ones.
+        deliveries. Pass the result's ``next_after`` as ``after`` to read older ones. It omits
+        another service's events that are done or skipped; ``HistoryOperations.timeline`` has them.
 
         Args:
             fields: Values by field name, such as ``{"order_id": 4711}``. They are compared as text.

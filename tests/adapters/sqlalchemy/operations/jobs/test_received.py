@@ -1,0 +1,127 @@
+"""A search says that it omits the events of other services, but only if there may be any."""
+
+import pytest
+
+from pragmatic_ddd.ports.deliveries import DeliveryStatus
+from pragmatic_ddd_sqlalchemy.operations.jobs import received
+from tests.adapters.sqlalchemy.operations.jobs.receipts import SendReceipt
+from tests.adapters.sqlalchemy.operations.jobs.test_commands import run, words
+from tests.support.console_visitor import text_of, visitor_of
+from tests.support.durable.service import TABLES, change, on_every_database
+
+__all__ = ["run"]
+
+pytestmark = pytest.mark.filterwarnings("ignore:'click[.]:DeprecationWarning")
+
+NOTICE = "omits any events from other services"
+
+
+def through_a_broker(receipts, *jobs):
+    """Handle the service's own jobs, and give their deliveries a topic, as a consumer does."""
+    message_id = receipts.enqueue(*jobs)
+    receipts.work()
+    change(receipts.app.engine, TABLES.deliveries, topic="orders")
+    return message_id
+
+
+def from_another_service(receipts, job):
+    message_id = through_a_broker(receipts, job)
+    outbox = receipts.app.store.table
+    with receipts.app.engine.begin() as connection:
+        connection.execute(outbox.delete().where(outbox.c.message_id == message_id))
+    return message_id
+
+
+@on_every_database
+def test_list_says_where_a_handled_event_of_another_service_is(run, receipts):
+    message_id = from_another_service(receipts, SendReceipt(aggregate_id="123", order_id=1))
+
+    for options in ("--field aggregate_id=123", "--field order_id=1 --subscriber mail", ""):
+        listed = run(f"list {options}")
+        assert (listed.code, listed.out) == (0, "")
+        assert "events from other services" in listed.err
+        assert "history show" in listed.err
+    assert run("list --aggregate 123 --json").json == {"messages": [], "next_after_id": None}
+    assert run("list --field order_id=1 --json").json["messages"] == []
+    assert "other services" not in run("list --status failed").err
+    advised = run("list --subscriber mail --aggregate 123")
+    assert (message_id in advised.out, advised.err) == (True, "")
+    assert message_id in run("history show shop.send-receipt 123").out
+
+
+def test_a_search_with_matches_says_that_others_may_be_missing(run, receipts):
+    from_another_service(receipts, SendReceipt(order_id=1))
+    own = through_a_broker(receipts, SendReceipt(order_id=1))
+
+    listed = run(f"list --field order_id=1 --database {receipts.app.engine.url}")
+
+    assert own in listed.out
+    assert "not searched: any events from other services" in listed.err
+
+
+@pytest.mark.parametrize("status", [DeliveryStatus.PENDING, DeliveryStatus.SKIPPED])
+def test_list_also_mentions_events_that_were_not_handled(run, receipts, status):
+    from_another_service(receipts, SendReceipt(order_id=1))
+    change(receipts.app.engine, TABLES.deliveries, status=status.value)
+
+    assert "not included: any events from other services" in run("list").err
+
+
+@pytest.mark.parametrize("has_broker", [False, True])
+def test_a_service_that_receives_nothing_gets_no_remark(run, receipts, monkeypatch, has_broker):
+    monkeypatch.setattr(received, "_SAMPLE_SIZE", 1)
+    if has_broker:
+        through_a_broker(receipts, SendReceipt(order_id=1), SendReceipt(order_id=2))
+    else:
+        receipts.enqueue(SendReceipt(order_id=1))
+        receipts.work()
+        with receipts.app.engine.begin() as connection:  # as after the outbox's retention
+            connection.execute(receipts.app.store.table.delete())
+
+    for options in ("--field order_id=3", "--aggregate 3"):
+        assert run(f"list {options}").err == "no messages match\n"
+    assert NOTICE not in visitor_of(receipts.app).get("/messages?q=3").text
+
+
+def test_a_rare_event_beyond_the_sample_is_not_ruled_out(receipts, monkeypatch):
+    through_a_broker(receipts, SendReceipt(order_id=1), SendReceipt(order_id=2))
+    with receipts.app.engine.begin() as connection:
+        subscription = connection.execute(TABLES.subscriptions.select()).mappings().first()
+        rare = {**subscription, "event_type": "warehouse.recalled"}
+        connection.execute(TABLES.subscriptions.insert().values(rare))
+
+    assert not received.may_have_received_events(receipts.app.jobs)
+    monkeypatch.setattr(received, "_SAMPLE_SIZE", 1)
+    assert received.may_have_received_events(receipts.app.jobs)
+
+
+def test_show_says_that_the_payload_is_not_kept(run, receipts):
+    message_id = from_another_service(receipts, SendReceipt(order_id=1))
+
+    assert "fields (not kept after handling)" in words(run(f"show {message_id}").out)
+    delivery = run(f"show {message_id} --subscriber mail").out
+    assert "payload (not kept after handling)" in words(delivery)
+    assert run(f"show {message_id} --json").json["fields"] is None
+    assert run(f"show {message_id} --subscriber mail --json").json["payload"] == "null"
+
+
+def test_show_still_calls_an_encrypted_payload_unreadable(run, receipts):
+    message_id = through_a_broker(receipts, SendReceipt(order_id=1))
+    change(receipts.app.engine, receipts.app.store.table, payload='{"$fernet": "gAAAA"}')
+
+    assert "fields (not readable)" in words(run(f"show {message_id}").out)
+
+
+@pytest.mark.parametrize("query", ["123", "aggregate_id=123"])
+def test_the_console_links_to_the_handled_events_of_another_service(receipts, query):
+    message_id = from_another_service(receipts, SendReceipt(aggregate_id="123", order_id=1))
+    visitor = visitor_of(receipts.app)
+    link = "/messages?outcome=done&amp;aggregate_id=123"
+
+    page = visitor.get("/messages", params={"q": query})
+
+    assert NOTICE in text_of(page)
+    assert link in page.text
+    done = visitor.get(link.replace("&amp;", "&"))
+    assert message_id in done.text
+    assert NOTICE not in text_of(done)
