@@ -28,7 +28,7 @@ def test_both_services_handle_a_paid_order(tmp_path: Path) -> None:
     for name, source in sources.items():
         connected = source.replace("127.0.0.1:9876", servers.rocketmq_name_server())
         # The name of a service is its consumer group, which must be unique on a shared broker.
-        renamed = re.sub(r'"(shop|billing|tutorial-orders)"', rf'"{prefix}\1"', connected)
+        renamed = re.sub(r'"(shop|billing|tutorial-\w+)"', rf'"{prefix}\1"', connected)
         (tmp_path / name).write_text(renamed)
     before = run_program("tests.docs.programs.tutorial:leave_an_order_waiting", cwd=tmp_path)
     assert (before.returncode, before.stderr) == (0, "")
