@@ -174,8 +174,10 @@ def resend(
 ) -> None:
     """Send SENT messages again after a broker lost them.
 
-    It reaches only part of the history. To apply all past events, declare a read model, and use
-    `subscribers rebuild`.
+    It is not a backfill for a new subscriber. It reaches only part of the history, and a subscriber
+    that already has a later event of the aggregate may not get the older ones. To apply all of the
+    service's own events, declare a read model, and use `subscribers rebuild`. In another service,
+    seed the subscriber's table from this service's state.
 
     Archived events are not resent, and a warning says how many are in the range. The JSON result
     has that number as `archived`, which is `null` if the user may not read the archive. In Python,
