@@ -45,6 +45,7 @@ from pragmatic_ddd_sqlalchemy.backends.interfaces.errors import Cause
 from pragmatic_ddd_sqlalchemy.backends.selection import ERROR_CLASSIFIERS
 from pragmatic_ddd_sqlalchemy.primitives.error_origins import (
     is_from_commit,
+    is_network_error,
     is_unwrapped_driver_error,
 )
 from pragmatic_ddd_sqlalchemy.primitives.error_types import (
@@ -251,6 +252,8 @@ def unwrapped_translated(*, may_lose_class: bool = False) -> Iterator[None]:
         outage = also_matching(OutboxStoreError, _describe(error), error)
         if not (may_lose_class or isinstance(outage, type(error))):
             raise
+        if isinstance(outage, type(error)) and not is_network_error(error):
+            outage.args = error.args  # the application reads those of its own error
         raise outage from error
 
 

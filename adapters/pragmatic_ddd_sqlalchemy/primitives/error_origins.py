@@ -30,9 +30,15 @@ def is_from_commit(error: BaseException) -> bool:
 
 def is_unwrapped_driver_error(error: BaseException) -> bool:
     """Return whether a connection has failed with an error that SQLAlchemy does not wrap."""
+    if is_network_error(error):
+        return _has_passed(error, _DRIVER_CALL)
+    return _is_from_connector(error)
+
+
+def is_network_error(error: BaseException) -> bool:
+    """Return whether an error has a class that drivers raise, and SQLAlchemy does not wrap."""
     # SQLAlchemy 2.0 does not translate the errors of a connecting asyncpg.
-    is_unwrapped = isinstance(error, OSError) or type(error).__module__.startswith("asyncpg.")
-    return (is_unwrapped and _has_passed(error, _DRIVER_CALL)) or _is_from_connector(error)
+    return isinstance(error, OSError) or type(error).__module__.startswith("asyncpg.")
 
 
 def _is_from_connector(error: BaseException) -> bool:

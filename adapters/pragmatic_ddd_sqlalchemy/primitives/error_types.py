@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import pickle
 from types import BuiltinFunctionType, MemberDescriptorType
 from typing import Any, ClassVar, TypeVar, cast
 
@@ -88,8 +89,8 @@ class ColumnValueError(InfrastructureError, DontWrapMixin):
 def also_matching(kind: type[ErrorT], message: str, original: Exception) -> ErrorT:
     """Return an error of this kind that ``except`` clauses for the original error catch as well.
 
-    It has the original's attributes and ``args``. If the original's class cannot be extended, as
-    with some classes of extension modules, the result is only of this kind.
+    It has the original's attributes. If the original's class cannot be extended, as with some
+    classes of extension modules, the result is only of this kind.
     """
     bases: tuple[type, type] = kind, type(original)
     try:
@@ -99,7 +100,7 @@ def also_matching(kind: type[ErrorT], message: str, original: Exception) -> Erro
     vars(result).update(vars(original))
     vars(result)[_MESSAGE] = message
     _copy_slots(original, result)
-    BaseException.__init__(result, *(original.args or (message,)))
+    BaseException.__init__(result, message)
     return cast("ErrorT", result)
 
 
@@ -111,11 +112,24 @@ def _combined(kind: type[OutboxStoreError], original: type[Exception]) -> type[E
         "__init_subclass__": lambda _: None,
         "__setattr__": BaseException.__setattr__,  # a frozen error could not get a traceback
         "__str__": lambda self: vars(self)[_MESSAGE],
-        "__reduce__": lambda self: (kind, (str(self),)),
+        "__repr__": lambda self: f"{kind.__name__}({str(self)!r})",
+        "__reduce__": lambda self: _reduce(self, kind),
+        "__setstate__": BaseException.__setstate__,
         "retryable": kind.retryable,
     }
     overrides = type(kind.__name__, (kind,), members)
     return type(kind.__name__, (overrides, original), {"__module__": kind.__module__})
+
+
+def _reduce(error: Exception, kind: type[OutboxStoreError]) -> tuple[object, ...]:
+    """Keep the original's class in a pickle or a copy if the error has taken over its ``args``."""
+    original = error.__cause__
+    if original is not None and error.args is original.args:
+        with contextlib.suppress(Exception):  # many errors cannot be pickled, or unpickled
+            restored = pickle.loads(pickle.dumps(original))  # noqa: S301  # its own data
+            state = {"args": restored.args, "__cause__": restored}
+            return also_matching, (kind, str(error), restored), state
+    return kind, (str(error),)
 
 
 def _allocate(error_class: type[Exception]) -> Exception:

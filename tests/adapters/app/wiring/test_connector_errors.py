@@ -1,6 +1,7 @@
 """An error of a ``do_connect`` listener or a creator is an outage, and still matches its class."""
 
 import asyncio
+import copy
 import dataclasses
 import pickle
 
@@ -101,6 +102,31 @@ def test_a_command_raises_an_outage_with_the_class_and_the_attributes(create, co
     assert caught.value.__cause__ is error
     assert str(caught.value).startswith(type(error).__name__)
     assert str(pickle.loads(pickle.dumps(caught.value))) == str(caught.value)
+
+
+@pytest.mark.parametrize("error", [ArgumentsError(503, "busy"), ArgumentsError()], ids=repr)
+@pytest.mark.parametrize("duplicate", [copy.copy, lambda error: pickle.loads(pickle.dumps(error))])
+def test_the_class_and_the_arguments_reach_another_process(error, duplicate):
+    with pytest.raises(ArgumentsError) as caught:
+        refusing_app(error).execute(read)
+
+    received = duplicate(duplicate(caught.value))
+
+    assert isinstance(received, ArgumentsError)
+    assert isinstance(received, OutboxStoreError)
+    assert caught.value.args == received.args == error.args
+    assert repr(received) == f"OutboxStoreError({str(caught.value)!r})"
+
+
+def test_a_network_error_has_only_the_message_in_its_arguments_and_its_pickle():
+    error = ConnectionRefusedError(111, "refused")
+    error.request = {"Authorization": "secret"}
+
+    with pytest.raises(ConnectionRefusedError) as caught:
+        refusing_app(error).execute(read)
+
+    assert caught.value.args == (str(caught.value),)
+    assert b"secret" not in pickle.dumps(caught.value)
 
 
 def test_the_fields_of_a_built_in_error_stay_readable():
