@@ -14,9 +14,10 @@ handler call code that commits.
 
 A lazy mark may follow the handler's side effects. If it finds that the server has closed the pooled
 connection, or has none to spare, it is repeated on a new one, because a new attempt would repeat
-those effects. If it cannot connect at all, the retry reserves a connection before it calls the
-handler. Its transaction still begins at the first use, because a handler may rely on that: it can
-prepare an ``after_begin`` listener, or outlast the server's timeout for idle transactions.
+those effects. If it cannot connect at all, or only read, the retry reserves a writable connection
+before it calls the handler. Its transaction still begins at the first use, because a handler may
+rely on that: it can prepare an ``after_begin`` listener, or outlast the server's timeout for idle
+transactions.
 """
 
 import contextlib
@@ -41,7 +42,7 @@ from pragmatic_ddd.ports.inbox import Handling
 from pragmatic_ddd_sqlalchemy.backends.interfaces.transactions import IRunningStatements
 from pragmatic_ddd_sqlalchemy.backends.selection import transactions_of
 from pragmatic_ddd_sqlalchemy.connections.engine import displayed_url, is_autocommit, is_safe
-from pragmatic_ddd_sqlalchemy.connections.pools import replace_connections
+from pragmatic_ddd_sqlalchemy.connections.pools import capacity_of, replace_connections
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import (
     check_not_aborted,
     check_not_rolled_back,
@@ -54,6 +55,7 @@ from pragmatic_ddd_sqlalchemy.errors import (
     commit_translated,
     conflicts_translated,
     is_conflict,
+    is_read_only,
     is_too_many_connections,
     translated,
 )
@@ -189,7 +191,7 @@ class HandlerTransactions(Generic[WorkT]):
                     back_off(attempt)
                     attempt += 1
                 elif self._outages.is_outage(error, watch, key):
-                    if self.is_lazy and watch.step is Step.CONNECT:
+                    if self.is_lazy and (watch.step is Step.CONNECT or is_read_only(cause)):
                         self._failed_connects.note_failure(key)
                     raise unavailable(error).with_traceback(error.__traceback__) from cause
                 else:
@@ -233,7 +235,7 @@ class HandlerTransactions(Generic[WorkT]):
                 if self.is_lazy:
                     needs_reserve = self._failed_connects.must_connect_first(key)
                     if needs_reserve and isinstance(bind, sa.Engine):
-                        reserved = _reserve_connection(bind, guard, slots)
+                        reserved = _reserve_connection(bind, self.table, guard, slots)
                         self._failed_connects.note_success(key)
                     watch.start(Step.HANDLER)
                     with on_first_use(session, connect, is_async=bind.dialect.is_async):
@@ -366,7 +368,7 @@ def _take_slot(guard: "_Guard", slots: contextlib.ExitStack) -> None:
 
 
 def _reserve_connection(
-    engine: sa.Engine, guard: "_Guard", slots: contextlib.ExitStack
+    engine: sa.Engine, table: sa.Table, guard: "_Guard", slots: contextlib.ExitStack
 ) -> contextlib.ExitStack:
     """Hold an idle connection until the result or ``slots`` is closed."""
     with guard.timeout_paused():
@@ -375,8 +377,27 @@ def _reserve_connection(
         reserved = slots.enter_context(contextlib.ExitStack())
         with translated(), _wrapping_driver_errors(engine):
             connection = reserved.enter_context(engine.connect())
+        with translated(connection):
+            _check_writable(connection, table)
         reserved.enter_context(detached_on_abandon(connection, guard.call))
+    pool = engine.pool
+    if isinstance(pool, sa.QueuePool) and pool.checkedout() == capacity_of(engine):
+        reserved.close()  # the handler may need the last one for a session of its own
     return reserved
+
+
+def _check_writable(connection: sa.Connection, table: sa.Table) -> None:
+    """Raise if the connection is read-only, as it can be after a failover, or is lost."""
+    if not transactions_of(connection.dialect).has_concurrent_writers:
+        return  # it would wait for the lock on the whole database
+    column = table.c.status
+    try:
+        connection.execute(sa.update(table).values({column: column}).where(sa.false()))
+    except DBAPIError as error:
+        # Other errors prove nothing, because an ``after_begin`` listener may select the schema.
+        if is_read_only(error) or error.connection_invalidated:
+            raise
+    connection.rollback()
 
 
 @contextlib.contextmanager

@@ -27,8 +27,10 @@ from tests.support.durable.service import (
     an_app,
     notes,
     on_postgresql,
+    on_servers,
     publish,
     record,
+    rows,
     states,
 )
 from tests.support.waiting import eventually
@@ -125,7 +127,7 @@ def test_a_side_effect_of_an_async_handler_is_repeated_once(database, shape):
 
 @on_postgresql
 def test_a_hung_handler_frees_its_reserved_connection(new_engine, database, time_out, wake):
-    engine = new_engine(pool_size=1, max_overflow=0)
+    engine = new_engine(pool_size=2, max_overflow=0)
     refusals = Refusals(1)
     sa.event.listen(engine, "do_connect", refusals)
     app = an_app(engine)
@@ -170,7 +172,7 @@ class LazyCalls:
             handler(session)
 
         def mark(connection):
-            connection.execute(sa.select(1))
+            connection.execute(sa.delete(TABLES.deliveries))
 
         self.transactions.run(mark, call, (event,))
 
@@ -189,7 +191,7 @@ class LazyCalls:
 
 @pytest.fixture
 def calls(new_engine):
-    return LazyCalls(new_engine(pool_size=1, max_overflow=0, pool_timeout=1))
+    return LazyCalls(new_engine(pool_size=2, max_overflow=0, pool_timeout=1))
 
 
 @on_postgresql
@@ -229,3 +231,64 @@ def test_a_handler_that_fails_returns_its_reserved_connection(calls):
         calls.run("event", lambda _: 1 / 0)
 
     assert (calls.checked_out[-1], calls.engine.pool.checkedout()) == (("event", 1), 0)
+
+
+@on_postgresql
+def test_a_handler_can_use_the_last_connection_for_a_session_of_its_own(new_engine):
+    calls = LazyCalls(new_engine(pool_size=1, max_overflow=0, pool_timeout=1))
+    found = []
+
+    def read_first(_):
+        with calls.sessions() as session:
+            found.append(session.scalar(sa.select(1)))
+
+    calls.fail_to_connect("event")
+    calls.run("event", read_first)
+
+    assert found == [1]
+
+
+@on_servers
+def test_a_handler_is_not_called_again_while_its_connections_are_read_only(calls):
+    def make_read_only(connection, _):
+        is_postgresql = calls.engine.dialect.name == "postgresql"
+        scope = "SESSION CHARACTERISTICS AS" if is_postgresql else "SESSION"
+        connection.cursor().execute(f"SET {scope} TRANSACTION READ ONLY")
+        connection.commit()
+
+    sa.event.listen(calls.engine, "connect", make_read_only)
+    for _ in range(3):
+        with pytest.raises(InboxUnavailableError, match="read-only"):
+            calls.run("event")
+    sa.event.remove(calls.engine, "connect", make_read_only)
+    calls.run("event")
+
+    assert calls.checked_out == [("event", 0), ("event", 1)]
+
+
+@on_postgresql
+def test_other_errors_of_the_trial_write_do_not_keep_a_handler_waiting(new_engine):
+    calls = LazyCalls(new_engine(connect_args={"options": "-c search_path=elsewhere"}))
+
+    @sa.event.listens_for(calls.sessions, "after_begin")
+    def select_schema(_session, _transaction, connection):
+        connection.exec_driver_sql("SET LOCAL search_path = public")
+
+    calls.fail_to_connect("event")
+    calls.run("event")
+
+    assert calls.checked_out == [("event", 0), ("event", 1)]
+
+
+@on_postgresql
+def test_a_reserved_connection_has_no_open_transaction(calls, database):
+    query = (
+        "SELECT count(*) FROM pg_stat_activity "
+        "WHERE datname = current_database() AND state = 'idle in transaction'"
+    )
+    counts = []
+    calls.fail_to_connect("event")
+
+    calls.run("event", lambda _: counts.extend(rows(database, query)))
+
+    assert counts == [(0,)]
