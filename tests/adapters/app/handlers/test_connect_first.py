@@ -1,6 +1,7 @@
 """After a failure to connect, a handler is called only once it has a connection."""
 
 import asyncio
+import contextlib
 import threading
 
 import attrs
@@ -15,7 +16,8 @@ from pragmatic_ddd.application.durable.calls import current_call
 from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.errors import InboxUnavailableError
 from pragmatic_ddd_app import AsyncUnitOfWork, Retry, SessionScope
-from pragmatic_ddd_sqlalchemy.inbox.handler_transaction import HandlerTransactions
+from pragmatic_ddd_sqlalchemy.inbox import outages
+from pragmatic_ddd_sqlalchemy.inbox.handler_transaction import CONNECTION_SLOT, HandlerTransactions
 from tests.adapters.app.handlers.test_handler_timeouts import has_abandoned_handler
 from tests.support.durable.service import (
     HOUR,
@@ -149,6 +151,29 @@ def test_a_hung_handler_frees_its_reserved_connection(new_engine, database, time
         eventually(lambda: notes(database) == ["b1"])
         wake.set()
         eventually(lambda: not has_abandoned_handler(app))
+
+
+@on_postgresql
+def test_connecting_first_does_not_count_toward_the_timeout(new_engine, database):
+    engine = new_engine(poolclass=sa.NullPool)
+    sa.event.listen(engine, "do_connect", Refusals(1))
+    app = an_app(engine)
+    is_stopped = []
+
+    @sa.event.listens_for(engine, "checkout")
+    def read_clock(*_):
+        if (call := current_call.get()) is not None:
+            is_stopped.append(call.clock.remaining_seconds() == call.clock.remaining_seconds())
+
+    @app.subscriber("pdf", timeout=HOUR)
+    def render(event: Step, session: orm.Session):
+        session.add(Note(label=event.label))
+
+    with app:
+        publish(app, "a1")
+        eventually(lambda: states(database) == [("DONE", 0)])
+
+    assert is_stopped == [True, True]
 
 
 @attrs.define
@@ -292,3 +317,49 @@ def test_a_reserved_connection_has_no_open_transaction(calls, database):
     calls.run("event", lambda _: counts.extend(rows(database, query)))
 
     assert counts == [(0,)]
+
+
+@on_postgresql
+def test_a_call_takes_its_slot_first_and_holds_one_connection(calls):
+    counts = []
+
+    @contextlib.contextmanager
+    def slot():
+        counts.append(calls.engine.pool.checkedout())
+        yield
+
+    def use(session):
+        session.connection()
+        counts.append(calls.engine.pool.checkedout())
+
+    calls.fail_to_connect("event")
+    calls.sessions.configure(info={CONNECTION_SLOT: slot()})
+
+    calls.run("event", use)
+
+    assert counts == [0, 1]
+
+
+@on_postgresql
+def test_a_handler_is_not_called_with_a_connection_that_the_server_has_closed(calls, database):
+    calls.fail_to_connect("event")
+    [(pid,)] = rows(calls.engine, "SELECT pg_backend_pid()")
+    query = f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE pid = {pid}"
+    eventually(lambda: not rows(database, query))
+
+    with pytest.raises(InboxUnavailableError):
+        calls.run("event")
+
+    assert calls.checked_out == [("event", 0)]
+
+
+def test_the_oldest_failure_is_forgotten_first(monkeypatch):
+    monkeypatch.setattr(outages, "_MAX_TRACKED_OUTAGES", 2)
+    failed = outages.FailedConnects()
+    keys = [("a",), ("b",), ("c",)]
+
+    for key in keys:
+        failed.note_failure(key)
+    failed.note_success(("other",))
+
+    assert [failed.must_connect_first(key) for key in keys] == [False, True, True]

@@ -43,6 +43,11 @@ class ArgumentsError(Exception):
         return self.args[0]
 
 
+class StateError(ArgumentsError):
+    def __setstate__(self, state):
+        self.scope = state.get("scope")
+
+
 @attrs.frozen
 class FrozenError(Exception):
     status: int
@@ -104,7 +109,7 @@ def test_a_command_raises_an_outage_with_the_class_and_the_attributes(create, co
     assert str(pickle.loads(pickle.dumps(caught.value))) == str(caught.value)
 
 
-@pytest.mark.parametrize("error", [ArgumentsError(503, "busy"), ArgumentsError()], ids=repr)
+@pytest.mark.parametrize("error", [ArgumentsError(503, "busy"), StateError()], ids=repr)
 @pytest.mark.parametrize("duplicate", [copy.copy, lambda error: pickle.loads(pickle.dumps(error))])
 def test_the_class_and_the_arguments_reach_another_process(error, duplicate):
     with pytest.raises(ArgumentsError) as caught:

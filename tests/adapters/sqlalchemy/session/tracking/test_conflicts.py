@@ -215,3 +215,17 @@ def test_other_errors_of_a_flush_keep_their_class(shop):
             session.commit()
 
     assert type(raised.value) is IntegrityError
+
+
+def test_a_conflict_keeps_the_class_that_a_listener_has_given_it(shop):
+    class ConflictError(OperationalError):
+        pass
+
+    @sa.event.listens_for(shop.engine, "handle_error")
+    def replace(context):
+        raise ConflictError(context.statement, None, context.original_exception)
+
+    with shop.sessions() as session:
+        load_outdated(shop, session).pay()
+        with pytest.raises(ConflictError):
+            session.commit()
