@@ -26,7 +26,12 @@ from pragmatic_ddd.application.message_context import event_fields
 from pragmatic_ddd.domain.aggregate import AggregateRoot
 from pragmatic_ddd.domain.callables import is_true, synchronous_result
 from pragmatic_ddd.domain.events import DomainEvent
-from pragmatic_ddd.errors import ConfigurationError, InboxUnavailableError, OutboxStoreError
+from pragmatic_ddd.errors import (
+    ConcurrencyError,
+    ConfigurationError,
+    InboxUnavailableError,
+    OutboxStoreError,
+)
 from pragmatic_ddd.ports.unit_of_work import IUnitOfWork
 
 EventT = TypeVar("EventT", bound=DomainEvent)
@@ -111,7 +116,7 @@ class StateSubscriber(Generic[EventT, AggregateT]):
         try:
             return work.get(self.aggregate_type, aggregate_id)
         except OutboxStoreError as error:
-            if type(error) is not OutboxStoreError:  # a conflict or a rejected statement
+            if isinstance(error, ConcurrencyError) or not error.retryable:
                 raise
             name = self.aggregate_type.aggregate_name
             raise InboxUnavailableError(f"cannot load {name}: {error}") from error

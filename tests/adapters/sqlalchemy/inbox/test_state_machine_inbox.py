@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import sqlalchemy as sa
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 from pragmatic_ddd import AggregateRoot
@@ -46,6 +47,24 @@ def test_an_aggregate_without_a_version_is_rejected(shop: Shop) -> None:
         subscriber(OrderPaid(aggregate_id="n1"))
 
     assert applied == []
+
+
+@pytest.mark.parametrize("kind", [ConnectionError, LookupError])
+def test_an_error_of_a_connector_is_an_outage(shop: Shop, kind: type[Exception]) -> None:
+    subscriber: StateSubscriber[OrderPaid, Note] = once_by_state(
+        SqlAlchemyUnitsOfWork(shop.sessions),
+        Note,
+        is_applied=lambda note, event: False,
+        apply=lambda note, event: None,
+    )
+    shop.engine.dispose()
+
+    @sa.event.listens_for(shop.engine, "do_connect")
+    def refuse(*_: object) -> None:
+        raise kind("no token")
+
+    with pytest.raises(InboxUnavailableError, match="no token"):
+        subscriber(OrderPaid(aggregate_id="n1"))
 
 
 def test_an_id_that_cannot_be_bound_is_not_an_outage(shop: Shop) -> None:
