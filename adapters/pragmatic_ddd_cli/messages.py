@@ -21,11 +21,11 @@ from pragmatic_ddd_sqlalchemy.operations import (
     JobPage,
     JobView,
     MessageDetail,
+    MessageFilter,
     MessagePage,
     Outcome,
 )
 from pragmatic_ddd_sqlalchemy.operations.jobs.fields import parse_fields
-from pragmatic_ddd_sqlalchemy.operations.jobs.received import may_have_received_events
 from pragmatic_ddd_sqlalchemy.operations.jobs.search import parse_cursor
 from pragmatic_ddd_sqlalchemy.operations.jobs.views import SCHEDULED_ID_HINT
 from pragmatic_ddd_sqlalchemy.operations.nearby_messages import (
@@ -34,6 +34,7 @@ from pragmatic_ddd_sqlalchemy.operations.nearby_messages import (
     message_with_neighbors,
 )
 
+# Printed for every search: only a scan of all deliveries could rule out such an event.
 _WHERE_TO_FIND = (
     "run `pragmatic-ddd history show AGGREGATE_TYPE ID`, or "
     "`pragmatic-ddd list --subscriber NAME --aggregate ID`"
@@ -115,8 +116,8 @@ def list_messages(
     only `message_id`, `event_type`, `aggregate_type`, `aggregate_id`, `created_at` and `error`.
 
     Events from other services are not in the outbox, so `list` has them only with --subscriber, and
-    --field finds them only until they are done or skipped. If the service may have such events, a
-    remark on standard error says so. `history show` lists them.
+    --field finds them only until they are done or skipped. A search says so on standard error.
+    `history show` lists them.
 
     If the database user may not read the `durable_…` tables, `list` and `show` print a warning and
     report only the outbox. Scheduled jobs are then missing, and a job that has failed in a
@@ -142,9 +143,8 @@ def list_messages(
             found = target.jobs(group).search(fields, where, limit=limit, after=after)
             jobs = _of_subscriber(found.jobs, subscriber)
             _print_search(attrs.evolve(found, jobs=tuple(jobs.values())), as_json=as_json)
-            if may_have_received_events(target.jobs(group)):
-                omitted = "any events from other services that are done or skipped"
-                print_remark(f"not searched: {omitted}; {_WHERE_TO_FIND}")
+            omitted = "any events from other services that are done or skipped"
+            print_remark(f"not searched: {omitted}; {_WHERE_TO_FIND}")
             return
         source = target.messages(subscriber, group, mentions_dead_letters=False)
         if isinstance(source, DeliveryOperations):
@@ -165,7 +165,8 @@ def list_messages(
         if subscriber is None and (statuses or error or not shows_failures):
             target.mention_durable_dead_letters()
         is_about_outbox = bool(statuses or unconfirmed or error)
-        if subscriber is None and not is_about_outbox and may_have_received_events(target.jobs()):
+        is_search = where != MessageFilter() or not page.entries
+        if subscriber is None and is_search and not is_about_outbox:
             print_remark(f"not included: any events from other services; {_WHERE_TO_FIND}")
     if as_json:
         messages = [message_views.entry_json(entry, views) for entry in page.entries]

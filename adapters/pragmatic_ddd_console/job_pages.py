@@ -27,7 +27,6 @@ from pragmatic_ddd_sqlalchemy.operations import (
 from pragmatic_ddd_sqlalchemy.operations.jobs.by_outcome import possible_outcomes, search_by_outcome
 from pragmatic_ddd_sqlalchemy.operations.jobs.cancel_report import NotCancelled
 from pragmatic_ddd_sqlalchemy.operations.jobs.fields import parse_fields
-from pragmatic_ddd_sqlalchemy.operations.jobs.received import may_have_received_events
 from pragmatic_ddd_sqlalchemy.operations.jobs.views import SCHEDULED_ID_HINT
 from pragmatic_ddd_sqlalchemy.operations.nearby_messages import (
     PARTIAL_TIMELINE,
@@ -113,7 +112,7 @@ class JobPages:
             visit,
             page,
             outcome=outcome,
-            omits_received=fields and may_be_finished and may_have_received_events(self.jobs),
+            omits_received=fields and may_be_finished,
             aggregate_id=fields.get("aggregate_id", where.aggregate_id),
         )
 
@@ -137,7 +136,7 @@ class JobPages:
             page,
             status=status,
             entries=entries,
-            omits_received=is_search and may_have_received_events(self.jobs),
+            omits_received=is_search,
             aggregate_id=where.aggregate_id,
         )
 

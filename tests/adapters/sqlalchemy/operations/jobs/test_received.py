@@ -1,9 +1,7 @@
-"""A search says that it omits the events of other services, but only if there may be any."""
+"""A search says that it omits the events of other services."""
 
 import pytest
 
-from pragmatic_ddd.ports.deliveries import DeliveryStatus
-from pragmatic_ddd_sqlalchemy.operations.jobs import received
 from tests.adapters.sqlalchemy.operations.jobs.receipts import SendReceipt
 from tests.adapters.sqlalchemy.operations.jobs.test_commands import run, words
 from tests.support.console_visitor import text_of, visitor_of
@@ -59,40 +57,26 @@ def test_a_search_with_matches_says_that_others_may_be_missing(run, receipts):
     assert "not searched: any events from other services" in listed.err
 
 
-@pytest.mark.parametrize("status", [DeliveryStatus.PENDING, DeliveryStatus.SKIPPED])
-def test_list_also_mentions_events_that_were_not_handled(run, receipts, status):
-    from_another_service(receipts, SendReceipt(order_id=1))
-    change(receipts.app.engine, TABLES.deliveries, status=status.value)
+def test_the_remark_survives_many_later_events_of_the_service_itself(run, receipts):
+    from_another_service(receipts, SendReceipt(aggregate_id="123", order_id=0))
+    through_a_broker(receipts, *(SendReceipt(order_id=number) for number in range(1, 52)))
 
-    assert "not included: any events from other services" in run("list").err
-
-
-@pytest.mark.parametrize("has_broker", [False, True])
-def test_a_service_that_receives_nothing_gets_no_remark(run, receipts, monkeypatch, has_broker):
-    monkeypatch.setattr(received, "_SAMPLE_SIZE", 1)
-    if has_broker:
-        through_a_broker(receipts, SendReceipt(order_id=1), SendReceipt(order_id=2))
-    else:
-        receipts.enqueue(SendReceipt(order_id=1))
-        receipts.work()
-        with receipts.app.engine.begin() as connection:  # as after the outbox's retention
-            connection.execute(receipts.app.store.table.delete())
-
-    for options in ("--field order_id=3", "--aggregate 3"):
-        assert run(f"list {options}").err == "no messages match\n"
-    assert NOTICE not in visitor_of(receipts.app).get("/messages?q=3").text
+    for options in ("--field aggregate_id=123", "--aggregate 123"):
+        assert "events from other services" in run(f"list {options}").err
+    assert NOTICE in text_of(visitor_of(receipts.app).get("/messages?q=123"))
 
 
-def test_a_rare_event_beyond_the_sample_is_not_ruled_out(receipts, monkeypatch):
-    through_a_broker(receipts, SendReceipt(order_id=1), SendReceipt(order_id=2))
-    with receipts.app.engine.begin() as connection:
-        subscription = connection.execute(TABLES.subscriptions.select()).mappings().first()
-        rare = {**subscription, "event_type": "warehouse.recalled"}
-        connection.execute(TABLES.subscriptions.insert().values(rare))
+def test_only_a_search_or_an_empty_list_has_the_remark(run, receipts):
+    receipts.enqueue(SendReceipt(aggregate_id="123", order_id=1))
+    visitor = visitor_of(receipts.app)
 
-    assert not received.may_have_received_events(receipts.app.jobs)
-    monkeypatch.setattr(received, "_SAMPLE_SIZE", 1)
-    assert received.may_have_received_events(receipts.app.jobs)
+    assert "events from other services" in run("list --aggregate 123").err
+    for options in ("", "--unconfirmed", "--error timeout"):
+        assert "other services" not in run(f"list {options}").err
+    for query in ("", "q=123&status=SENT", "q=order_id%3D1&outcome=failed"):
+        assert NOTICE not in text_of(visitor.get(f"/messages?{query}"))
+    for outcome in ("done", "cancelled"):
+        assert NOTICE in text_of(visitor.get(f"/messages?q=order_id%3D1&outcome={outcome}"))
 
 
 def test_show_says_that_the_payload_is_not_kept(run, receipts):
@@ -125,3 +109,10 @@ def test_the_console_links_to_the_handled_events_of_another_service(receipts, qu
     done = visitor.get(link.replace("&amp;", "&"))
     assert message_id in done.text
     assert NOTICE not in text_of(done)
+
+
+def test_the_consoles_link_escapes_the_searched_id(receipts):
+    page = visitor_of(receipts.app).get("/messages", params={"q": '"><b>&'})
+
+    assert 'outcome=done&amp;aggregate_id=%22%3E%3Cb%3E%26"' in page.text
+    assert "<b>" not in page.text
