@@ -67,13 +67,16 @@ def lock(
     except MissingUpcastersError as error:
         return _report(_missing_upcasters(error, Direction.STORED))
     found = breaks = checker.check(locked or {})
-    ready = _without_received(consumers_ready or (), checker)
-    breaks = _without(breaks, Direction.CONSUMERS, ready, "--consumers-ready")
+    breaks = _without(breaks, Direction.CONSUMERS, consumers_ready or (), "--consumers-ready")
     breaks = _without(breaks, Direction.STORED, forget or (), "--forget")
+    accepted = [change for change in found if change not in breaks]
+    # Last, because releases up to 0.9.0 required --consumers-ready for a received event.
+    breaks = _without_received(breaks, checker)
     if breaks:
         _report(breaks)
         flags = {
-            f"{_ACCEPTANCES[change.direction]} {shlex.quote(change.event)}" for change in found
+            f"{_ACCEPTANCES[change.direction]} {shlex.quote(change.event)}"
+            for change in accepted + breaks
         }
         advice = "fix the breaks, and accept all others in one command"
         raise CommandError(f"{path} was not changed: {advice} ({' '.join(sorted(flags))})")
@@ -141,7 +144,8 @@ def check(
         if _without_rules(locked, updated):
             print_remark("defaults and constraints are not checked until you run `events lock`")
         unlocked = _changed(locked, updated)
-        return _report(checker.check(locked), unlocked, is_strict=strict, as_json=as_json)
+        breaks = _without_received(checker.check(locked), checker)
+        return _report(breaks, unlocked, is_strict=strict, as_json=as_json)
     breaks = []
     for path, locked in locks.items():
         breaks += _check_producer(checker, locked, path, is_latest_only=latest)
@@ -226,12 +230,20 @@ def _missing_upcasters(error: MissingUpcastersError, direction: Direction) -> li
     ]
 
 
-def _without_received(consumers_ready: Sequence[str], checker: ContractChecker) -> list[str]:
-    """Releases up to 0.9.0 required the option for a received event, so it must not fail."""
-    for name in consumers_ready:
-        if name in checker.received:
-            print_remark(f"--consumers-ready is not needed: this service only receives {name}")
-    return [name for name in consumers_ready if name not in checker.received]
+def _without_received(breaks: list[Break], checker: ContractChecker) -> list[Break]:
+    """Remove the breaks that only a producer can cause, and name their events.
+
+    A service's own event can look received if the check runs with another topic than production.
+    """
+    removed = [
+        change
+        for change in breaks
+        if change.direction is Direction.CONSUMERS and change.event in checker.received
+    ]
+    for name in sorted({change.event for change in removed}):
+        reason = "its subscribers read it only from other topics than this service's"
+        print_remark(f"{name}: not checked against consumers, because {reason}")
+    return [change for change in breaks if change not in removed]
 
 
 def _without(

@@ -43,8 +43,8 @@ class ContractChecker:
 
     Attributes:
         written: The current contracts, without integration events, which other services own.
-        received: The names of the events that this code only reads. They are locked, because they
-            can be stored, but only their producer can break other consumers.
+        received: The names of the events that this code only reads. Only their producer can add a
+            version, so the advice for them differs.
     """
 
     def __init__(self, serializer: OrjsonEventSerializer, received: Collection[str] = ()) -> None:
@@ -155,29 +155,35 @@ class ContractChecker:
         return result
 
     def _stored_breaks(self, lock: Lock) -> Iterator[Break]:
-        current_names = _owners(self.written)
         for name, owner in _owners(lock).items():
             if name not in lock and name in self._readers:
                 continue  # an alias from before the first lock has no schema
+            forget = f"run `events lock --forget {name}`"
+            other = f"; if no such event is stored any more, {forget}"
             fix = "undo the change, give a new field a default, or add a version with an upcaster"
-            condition = "no such event is stored any more"
-            if current_names.get(name) in self.received:
-                # Only the producer can add a version, and only its lock has all the fields.
+            fix += other
+            if self._is_received(name):
+                # This lock has only the fields that the consumer has declared.
                 fix = "undo the change, or give a new field a default"
-                condition = "`events check --producer FILE` passes"
-            other = f"; if {condition}, run `events lock --forget {name}`"
+                fix += f"; if the producer has always sent such a field, {forget}"
             for revision in lock.get(name, lock[owner]).revisions:
                 for problem, advice in self._unreadable(name, revision):
-                    yield Break(name, Direction.STORED, problem, (advice or fix) + other)
+                    yield Break(name, Direction.STORED, problem, advice + other if advice else fix)
+
+    def _is_received(self, name: str) -> bool:
+        return _owners(self.written).get(name) in self.received
 
     def _lost_values(self, lock: Lock) -> Iterator[Break]:
         for name, problem, is_upcast in self._losses(lock, _owners(self.written)):
-            fix = (
-                'convert the values in the upcaster, or add "examples" that it converts to the '
-                "locked revision"
-                if is_upcast
-                else "convert the values in a new version with an upcaster"
-            )
+            if is_upcast:
+                fix = (
+                    'convert the values in the upcaster, or add "examples" that it converts to the '
+                    "locked revision"
+                )
+            elif self._is_received(name):
+                fix = "declare the field as the producer does"
+            else:
+                fix = "convert the values in a new version with an upcaster"
             fix += f"; if they are not needed, run `events lock --forget {name}`"
             yield Break(name, Direction.STORED, problem, fix)
 
@@ -188,16 +194,20 @@ class ContractChecker:
                 continue
             rules = self._rules[name]
             accept = f"; if no stored event is affected, run `events lock --forget {name}`"
-            fix = "restore the default, or add a version whose upcaster sets the former one"
+            fix = "restore the default"
+            if not self._is_received(name):
+                fix += ", or add a version whose upcaster sets the former one"
             for problem in rules.changed_defaults(locked, self._stored_payloads(lock, owner)):
                 yield Break(name, Direction.STORED, problem, fix + accept)
             last = lock[name].revisions[-1]
             if last.examples and last.version < self._readers[name].version:
                 continue  # decoding the examples tests the upcaster against the constraints
-            fix = (
-                "undo the change, or convert such values in a new version's upcaster and add one "
-                'to the "examples" of the locked revision'
-            )
+            fix = "undo the change"
+            if not self._is_received(name):
+                fix += (
+                    ", or convert such values in a new version's upcaster and add one to the "
+                    '"examples" of the locked revision'
+                )
             for problem in rules.tightened(locked, last.schema):
                 yield Break(name, Direction.STORED, problem, fix + accept)
 
@@ -261,8 +271,6 @@ class ContractChecker:
     def _consumer_breaks(self, lock: Lock) -> Iterator[Break]:
         owners = _owners(lock)
         for name in lock | self.written:
-            if name in self.received:
-                continue
             accept = f"then run `events lock --consumers-ready {name}`"
             for problem, fix in self._consumer_problems(name, lock, owners):
                 yield Break(name, Direction.CONSUMERS, problem, f"{fix}, {accept}")

@@ -1,5 +1,8 @@
 """``events check`` and ``events lock`` in a service that receives another service's event."""
 
+import json
+
+import attrs
 import pytest
 import sqlalchemy as sa
 from sqlalchemy import orm
@@ -7,11 +10,24 @@ from sqlalchemy import orm
 from pragmatic_ddd import DomainEvent, Job, Saga, handles, starts_with
 from pragmatic_ddd_app import Application, Router, Versioned
 from tests.adapters.cli.test_commands import cli
-from tests.adapters.cli.test_contracts import FILE, Code, Three, Two, directions, events, in_cents
+from tests.adapters.cli.test_contracts import (
+    FILE,
+    Code,
+    Line,
+    Three,
+    Two,
+    directions,
+    events,
+    in_cents,
+)
 
 __all__ = ["cli", "events"]
 
 pytestmark = pytest.mark.filterwarnings("ignore:'click[.]:DeprecationWarning")
+
+ShortLine = attrs.make_class(
+    "Line", {"sku": attrs.field(type=str, validator=attrs.validators.max_len(3))}
+)
 
 
 class Consumer(Code):
@@ -82,7 +98,9 @@ def test_a_consumer_must_still_read_what_is_stored_or_sent(events, old, new):
 
     assert directions(events(new, "check --json")) == {"stored"}
     assert directions(events(new, f"check --json --producer {FILE}")) == {"producer"}
-    assert events(new, "lock").code == 1
+    rejected = events(new, "lock")
+    assert rejected.code == 1
+    assert "--consumers-ready" not in rejected.out + rejected.err
     assert FILE.read_bytes() == locked
 
 
@@ -93,15 +111,52 @@ def test_a_dropped_field_stays_locked(events):
     assert directions(events(Consumer(a=int, b=(int, 0)), "check --json")) == {"stored"}
 
 
-def test_a_consumer_is_not_advised_to_invent_a_version(events):
-    Code(a=int).lock()
-    new = Consumer(a=int, b=str)
+@pytest.mark.parametrize(
+    ("releases", "new"),
+    [
+        pytest.param([Code(a=int)], Consumer(a=int, b=str), id="required field"),
+        pytest.param([Code(a=int)], Consumer(b=(int, 0)), id="lost value"),
+        pytest.param([Code(), Consumer(a=(int, 0))], Consumer(a=(int, 1)), id="default"),
+        pytest.param([Code(a=Line)], Consumer(a=ShortLine), id="constraint"),
+    ],
+)
+def test_a_consumer_is_not_advised_to_invent_a_version(events, releases, new):
+    for release in releases:
+        assert events(release, "lock").code == 0
 
-    advice = events(new, "check").out
+    (found,) = json.loads(events(new, "check --json").out)["breaks"]
 
-    assert "add a version" not in advice
-    assert "`events check --producer FILE` passes, run `events lock --forget shop.paid`" in advice
+    assert "version" not in found["fix"]
+    assert "events lock --forget shop.paid" in found["fix"]
     assert events(new, "lock --forget shop.paid").code == 0
+
+
+def test_a_passing_producer_check_is_no_reason_to_forget_stored_events(events):
+    """The producer forgets a schema when its own rows are gone, but the consumer may have some."""
+    second_version().lock()
+    FILE.rename("producer.json")
+    Code(b=int).lock()
+
+    assert events(second_version(), "check --producer producer.json").code == 0
+    assert "; if no such event is stored any more, run" in events(second_version(), "check").out
+
+
+def test_a_consumer_may_read_a_field_that_the_producer_has_always_sent(events):
+    Code(a=int).lock()
+
+    assert "producer has always sent" in events(Consumer(a=int, b=str), "check").out
+
+
+@pytest.mark.parametrize("command", ["check", "lock"])
+def test_a_change_that_passes_only_for_a_received_event_is_named(events, command):
+    """Without production's topic setting, the service's own event can look received."""
+    Code(a=int).lock()
+
+    assert events(Consumer(a=int), command).err == ""
+    passed = events(second_version(), command)
+
+    assert passed.code == 0
+    assert "shop.paid: not checked against consumers" in passed.err
 
 
 def test_the_option_that_earlier_releases_required_is_still_accepted(events):
@@ -109,9 +164,9 @@ def test_the_option_that_earlier_releases_required_is_still_accepted(events):
 
     locked = events(second_version(), "lock --consumers-ready shop.paid")
 
-    assert locked.code == 0
-    assert "--consumers-ready is not needed" in locked.err
+    assert (locked.code, locked.err) == (0, "")
     assert events(second_version(), "check --strict").code == 0
+    assert events(second_version(), "lock --consumers-ready shop.paid").code == 2
 
 
 @pytest.mark.parametrize(
