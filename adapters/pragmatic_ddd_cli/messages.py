@@ -142,9 +142,9 @@ def list_messages(
             group = _group_of(target, subscriber, group)
             found = target.jobs(group).search(fields, where, limit=limit, after=after)
             jobs = _of_subscriber(found.jobs, subscriber)
-            _print_search(attrs.evolve(found, jobs=tuple(jobs.values())), as_json=as_json)
             omitted = "any events from other services that are done or skipped"
             print_remark(f"not searched: {omitted}; {_WHERE_TO_FIND}")
+            _print_search(attrs.evolve(found, jobs=tuple(jobs.values())), as_json=as_json)
             return
         source = target.messages(subscriber, group, mentions_dead_letters=False)
         if isinstance(source, DeliveryOperations):

@@ -94,7 +94,7 @@ def test_status_shows_what_is_stuck_and_prompts_name_the_effect(run, shop):
 
 
 def test_commands_mention_dead_letters_and_pauses_that_they_do_not_cover(run, shop, app_option):
-    assert "--subscriber" not in run("list").err
+    assert "dead letter" not in run("list").err
     shop.fail("a1")
 
     for command in ("list --status failed", "replay --all", "skip --all --reason x"):

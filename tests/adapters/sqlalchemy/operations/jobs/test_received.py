@@ -89,6 +89,13 @@ def test_show_says_that_the_payload_is_not_kept(run, receipts):
     assert run(f"show {message_id} --subscriber mail --json").json["payload"] == "null"
 
 
+def test_show_does_not_call_an_unhandled_payload_dropped(run, receipts):
+    message_id = from_another_service(receipts, SendReceipt(order_id=1))
+    change(receipts.app.engine, TABLES.deliveries, status="FAILED", payload='{"$fernet": "gAAAA"}')
+
+    assert "fields (not readable)" in words(run(f"show {message_id}").out)
+
+
 def test_show_still_calls_an_encrypted_payload_unreadable(run, receipts):
     message_id = through_a_broker(receipts, SendReceipt(order_id=1))
     change(receipts.app.engine, receipts.app.store.table, payload='{"$fernet": "gAAAA"}')
