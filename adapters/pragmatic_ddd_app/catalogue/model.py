@@ -147,7 +147,7 @@ def _event(
     if issubclass(event, Job):  # other services can read it, but it is not meant for them
         is_published = False
     has_timeout = any(receiver.is_timeout for receiver in receivers)
-    is_written_here = is_published or issubclass(event, Job) or has_timeout or bool(schedules)
+    is_written_here = is_published or issubclass(event, Job) or has_timeout
     found = CatalogueEvent(
         name=event.event_type,
         version=event.event_version,

@@ -8,7 +8,7 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 
 from pragmatic_ddd import DomainEvent, Job, Saga, handles, starts_with
-from pragmatic_ddd_app import Application, Router, Versioned
+from pragmatic_ddd_app import Application, JavaFormat, Router, Versioned
 from tests.adapters.cli.test_commands import cli
 from tests.adapters.cli.test_contracts import (
     FILE,
@@ -35,6 +35,8 @@ class Consumer(Code):
 
     topics = ("shop",)
     broker = "rocketmq://127.0.0.1:9876"  # it is never contacted
+    formats = None
+    is_recurring = False
 
     def router(self):
         router = Router()
@@ -48,7 +50,7 @@ class Consumer(Code):
         return router
 
     def app(self):
-        return Application.service(
+        app = Application.service(
             "billing",
             sa.create_engine("sqlite:///missing/billing.db"),
             metadata=sa.MetaData(),
@@ -56,7 +58,13 @@ class Consumer(Code):
             routers=[self.router()],
             serializer=None if self.upcaster is None else self.serializer(),
             **({"broker": self.broker, "topic": "billing"} if self.broker else {}),
+            formats=self.formats,
         )
+        if self.is_recurring:
+            app.recurring(
+                "tick", "0 3 * * *", event=lambda _: self.event(aggregate_id="1", cents=1)
+            )
+        return app
 
 
 def second_version(**options):
@@ -115,6 +123,9 @@ def test_a_dropped_field_stays_locked(events):
     ("releases", "new"),
     [
         pytest.param([Code(a=int)], Consumer(a=int, b=str), id="required field"),
+        pytest.param(
+            [Code(a=int)], Consumer("shop.new", aliases=("shop.paid",), b=str), id="alias"
+        ),
         pytest.param([Code(a=int)], Consumer(b=(int, 0)), id="lost value"),
         pytest.param([Code(), Consumer(a=(int, 0))], Consumer(a=(int, 1)), id="default"),
         pytest.param([Code(a=Line)], Consumer(a=ShortLine), id="constraint"),
@@ -178,6 +189,7 @@ def test_the_option_that_earlier_releases_required_is_still_accepted(events):
         {"topics": ("shop", None)},
         {"topics": (["shop", "billing"],)},
         {"broker": None},
+        {"is_recurring": True},
     ],
     ids=str,
 )
@@ -185,6 +197,17 @@ def test_an_event_that_the_service_may_publish_protects_its_consumers(events, de
     Code(a=int).lock()
     new = second_version()
     vars(new).update(declared)
+
+    assert directions(events(new, "check --json")) == {"consumers"}
+
+
+@pytest.mark.parametrize("is_sent", [True, False], ids=["sent", "read from its own topic"])
+def test_an_event_on_a_java_topic_protects_its_consumers(events, is_sent):
+    Code(a=int).lock()
+    new = second_version()
+    new.topics = ("shop",) if is_sent else ("billing",)
+    send_to = {new.event: "mail"} if is_sent else {}
+    new.formats = {"billing": JavaFormat({"Paid": new.event}, send_to=send_to)}
 
     assert directions(events(new, "check --json")) == {"consumers"}
 
