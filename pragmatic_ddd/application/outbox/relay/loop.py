@@ -55,6 +55,8 @@ _REFUSED_SLEEP = dt.timedelta(seconds=1)
 _EMPTY_ROUND = RelayRound()
 # Passing over about 50,000 blocked rows takes this long.
 _SLOW_CLAIM_SECONDS = 0.1
+# A claim makes fewer round trips than this, so a distant database alone does not make it slow.
+_SLOW_CLAIM_LOOKUPS = 10
 
 
 @attrs.define(kw_only=True, eq=False)
@@ -121,6 +123,7 @@ class OutboxRelay:
             monotonic=self.monotonic,
         )
         collaborators = self._collaborators
+        self._claim_backoff = EmptyClaimBackoff(longest=self.config.poll_interval)
         self._pace = RelayPace(
             poll_interval=PollInterval(
                 self.config.poll_interval,
@@ -131,8 +134,8 @@ class OutboxRelay:
             store=self._limited_store,
             health=self.health,
             maintenance=self._maintenance,
+            claim_backoff=self._claim_backoff,
         )
-        self._claim_backoff = EmptyClaimBackoff(longest=self.config.poll_interval)
         if collaborators.new_copier is not None:
             copier = collaborators.new_copier(self._limited_store, self.wake)
             self._copies = CopyRounds(copier=copier, config=self.config, metrics=self.metrics)
@@ -460,12 +463,14 @@ class RelayPace:
         store: Reports when the next message is due.
         health: Reports when the next probe is due during an outage.
         maintenance: Reports when the next maintenance task is due.
+        claim_backoff: Is notified of claimed messages and of the duration of a lookup.
     """
 
     poll_interval: PollInterval
     store: IOutboxStore
     health: BrokerHealth
     maintenance: OutboxMaintenance
+    claim_backoff: "EmptyClaimBackoff"
 
     def delay_after(self, summary: RelayRound) -> dt.timedelta:
         """Return how long to sleep after a round.
@@ -473,6 +478,8 @@ class RelayPace:
         Raises:
             OutboxStoreError: The query for the next due message failed.
         """
+        if summary.claimed:
+            self.claim_backoff.record_work()
         if summary.claimed and not self.health.is_away:
             self.poll_interval.record_work()
             # More may be due even if the batch was not full: a claim skips rows that it cannot
@@ -484,7 +491,7 @@ class RelayPace:
         # A probe that is due but has nothing to send waits like any other round.
         # A shortened interval is under a second, so asking for the next due time is not worthwhile.
         is_shortened = self.poll_interval.current() < self.poll_interval.longest
-        return self.delay_until(None if is_shortened else self.store.next_due_in())
+        return self.delay_until(None if is_shortened else self._look_up_next_due())
 
     def delay_until(self, next_due: dt.timedelta | None) -> dt.timedelta:
         """Return how long to sleep while no message is due."""
@@ -492,6 +499,12 @@ class RelayPace:
         if next_due is not None:
             delay = min(delay, next_due)
         return max(delay, _MIN_SLEEP)
+
+    def _look_up_next_due(self) -> dt.timedelta | None:
+        started = time.monotonic()
+        next_due = self.store.next_due_in()
+        self.claim_backoff.lookup_seconds = time.monotonic() - started
+        return next_due
 
 
 @attrs.define(kw_only=True, eq=False)
@@ -503,10 +516,12 @@ class EmptyClaimBackoff:
 
     Attributes:
         longest: The maximum wait.
+        lookup_seconds: The duration of the latest store call that blocked rows do not slow.
         ends_at: The monotonic time at which the latest wait ends.
     """
 
     longest: dt.timedelta
+    lookup_seconds: float = attrs.field(default=math.inf, init=False)
     ends_at: float = attrs.field(default=-math.inf, init=False)
     _previous_seconds: float = attrs.field(default=0.0, init=False)
 
@@ -516,8 +531,12 @@ class EmptyClaimBackoff:
         # A single slow claim can have any cause, such as a new connection.
         seconds = min(now - started, self._previous_seconds)
         self._previous_seconds = now - started
-        if seconds >= _SLOW_CLAIM_SECONDS:
+        if seconds >= max(_SLOW_CLAIM_SECONDS, _SLOW_CLAIM_LOOKUPS * self.lookup_seconds):
             self.ends_at = now + min(seconds, self.longest.total_seconds())
+
+    def record_work(self) -> None:
+        """Note that a claim has found messages, which ends a series of empty claims."""
+        self._previous_seconds = 0.0
 
     def remaining(self) -> dt.timedelta:
         """Return how long the next round must wait."""

@@ -1,17 +1,18 @@
 """OutboxRelay: the wait after claims that are slow and empty."""
 
 import datetime as dt
-import itertools
 import time
+from types import SimpleNamespace
 
 import pytest
 
+from pragmatic_ddd.application.background.threads import WakeUp
 from pragmatic_ddd.application.outbox import OutboxRelay, OutboxRelayConfig
+from pragmatic_ddd.application.outbox.relay import loop
 from pragmatic_ddd.application.outbox.relay.loop import EmptyClaimBackoff
 from pragmatic_ddd.testing.faults import ScriptedPublisher
-from tests.support.outbox_builders import WatchedStore, a_message, eventually, seconds
+from tests.support.outbox_builders import WatchedStore, a_message, seconds
 
-SLOW_SECONDS = 0.12
 HOUR = dt.timedelta(hours=1)
 
 
@@ -23,53 +24,78 @@ def a_relay(store):
 
 def backoff_after(*claim_seconds, longest=HOUR):
     backoff = EmptyClaimBackoff(longest=longest)
+    backoff.lookup_seconds = 0.0
     for duration in claim_seconds:
         backoff.record_empty_claim(time.monotonic() - duration)
     return backoff.remaining().total_seconds()
 
 
-@pytest.mark.parametrize("cause", ["a wake-up", "a message that is due soon"])
-def test_the_relay_claims_for_at_most_half_of_the_time(cause, monkeypatch):
-    store = WatchedStore()
-    relay = a_relay(store)
-    starts = []
-
-    def claim_slowly(name):
-        if name == "claim_pending":
-            starts.append(time.monotonic())
-            if cause == "a wake-up":
-                relay.wake()
-            time.sleep(SLOW_SECONDS)
-
-    store.before = claim_slowly
-    if cause == "a message that is due soon":
-        monkeypatch.setattr(WatchedStore, "next_due_in", lambda _: seconds(0.001))
-
-    with relay:
-        # Nothing else starts a round in time, so this also shows that no wake-up is lost.
-        eventually(lambda: len(starts) >= 4)
-
-    _, *intervals = (later - earlier for earlier, later in itertools.pairwise(starts))
-    assert min(intervals) >= 2 * SLOW_SECONDS
+@pytest.fixture
+def clock(monkeypatch):
+    """The clock of the relay's loop, which only the test advances."""
+    clock = SimpleNamespace(now=0.0)
+    monkeypatch.setattr(loop, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    return clock
 
 
-def test_slow_claims_that_find_messages_follow_each_other_at_once(monkeypatch):
-    store = WatchedStore()
-    store.store([a_message(of="1") for _ in range(3)])
-    store.before = lambda name: time.sleep(SLOW_SECONDS if name == "claim_pending" else 0)
-    relay = a_relay(store)
-    delays = []
+@pytest.fixture
+def waits_of(clock, monkeypatch):
+    """Return how long a relay that is always woken waits after each of its rounds."""
 
-    def record_delay(_relay, delay, *, may_be_woken):
-        delays.append(delay)
-        if len(delays) == 3:
-            relay.stop()
+    def run(message_counts, *, claim_seconds, lookup_seconds=0.0, next_due=None):
+        store = WatchedStore()
+        relay = a_relay(store)
+        counts = iter(message_counts)
+        waits = []
 
-    monkeypatch.setattr(OutboxRelay, "_sleep", record_delay)
+        def take_time(name):
+            if name == "claim_pending":
+                clock.now += claim_seconds
+                store.store([a_message() for _ in range(next(counts))])
+                waits.append(0.0)
+                if len(waits) == len(message_counts):
+                    relay.stop()
 
-    relay.run()
+        def look_up(_store):
+            clock.now += lookup_seconds
+            return next_due
 
-    assert delays == [seconds(0)] * 3
+        def sleep(_wake_up, timeout):
+            is_woken = next_due is None and timeout > 2 * claim_seconds
+            if not is_woken:
+                clock.now += timeout
+                waits[-1] += timeout
+            return is_woken
+
+        store.before = take_time
+        monkeypatch.setattr(WatchedStore, "next_due_in", look_up)
+        monkeypatch.setattr(WakeUp, "sleep", sleep)
+        relay.run()
+        return waits[:-1]
+
+    return run
+
+
+def test_a_relay_that_is_woken_claims_for_at_most_half_of_the_time(waits_of):
+    assert waits_of([0, 0, 0, 0], claim_seconds=1.0) == [0.0, 1.0, 1.0]
+
+
+def test_a_message_that_is_due_soon_does_not_shorten_the_wait(waits_of):
+    waits = waits_of([0, 0, 0, 0], claim_seconds=1.0, next_due=seconds(0.25))
+
+    assert waits == [0.25, 1.0, 1.0]
+
+
+def test_slow_claims_that_find_messages_follow_each_other_at_once(waits_of):
+    assert waits_of([0, 1, 1, 1, 0], claim_seconds=1.0) == [0.0] * 4
+
+
+def test_a_claim_that_finds_messages_ends_a_series_of_empty_ones(waits_of):
+    assert waits_of([0, 0, 1, 0, 0, 0], claim_seconds=1.0) == [0.0, 1.0, 0.0, 0.0, 1.0]
+
+
+def test_the_round_trips_to_a_distant_database_cause_no_wait(waits_of):
+    assert waits_of([0, 0, 0, 0], claim_seconds=0.5, lookup_seconds=0.0625) == [0.0] * 3
 
 
 def test_the_wait_is_as_long_as_the_shorter_of_the_last_two_claims():
