@@ -202,10 +202,8 @@ class Runtime:
                 )
 
     def _check_store_calls(self) -> ComponentHealth | None:
-        stores: list[object] = [self._wiring.store]
-        if self._subscriptions.durable is not None:
-            stores.append(self._transactions)
-        return check_store_calls(self._outbox_config, stores)
+        durable = [] if self._subscriptions.durable is None else [self._transactions]
+        return check_store_calls(self._outbox_config, self._wiring.store, *durable)
 
     def _hold_destination(self, stack: contextlib.ExitStack) -> None:
         """Refuse the start before it registers anything, if the outbox sends elsewhere."""

@@ -12,6 +12,7 @@ from pragmatic_ddd.application.outbox.sending.failure_classification import Brok
 from pragmatic_ddd.application.outbox.sending.results import Batch, Sender
 from pragmatic_ddd.application.outbox.sending.store_calls import StoreActivity
 from pragmatic_ddd.application.outbox.sending.timeouts import watchdog
+from pragmatic_ddd.application.outbox.store_internals import internals_of
 
 # A call that times out can use its timeout several times before it fails: for the pool's ping, for
 # a new connection, and to release its locks. That is an outage, which a restart does not cure.
@@ -74,7 +75,7 @@ class Heartbeat:
     def check(self) -> ComponentHealth:
         """Return the state of a running relay."""
         config = self.config
-        if stall := check_store_calls(config, [self.store]):
+        if stall := check_store_calls(config, self.store):
             return stall
         limit = _stall_seconds(config)
         store_limit = min(limit, (config.store_timeout or config.lease / 4).total_seconds())
@@ -105,14 +106,18 @@ class Heartbeat:
 
 
 def check_store_calls(
-    config: OutboxRelayConfig, stores: Sequence[object]
+    config: OutboxRelayConfig, outbox: object, *other_stores: object
 ) -> ComponentHealth | None:
-    """Return "not live" if a call of one of these stores hangs, and otherwise ``None``."""
+    """Return "not live" if a call of one of a database's stores hangs, and otherwise ``None``."""
+    # SQLite's wait for its write lock ends by itself. A restart would kill the lock's holder, such
+    # as a long handler, and do so again at each retry.
+    if getattr(internals_of(outbox), "is_embedded", False):
+        return None
     now = time.monotonic()
     # The watchdog's count, unlike the clock, stands still while the process is frozen.
     waits = [
         now - call.started_at
-        for store in stores
+        for store in (outbox, *other_stores)
         for call in watchdog().calls_of(store)
         if call.timeouts >= _TIMEOUTS_OF_A_STALL
     ]

@@ -12,7 +12,7 @@ from pragmatic_ddd_app.runtime.timer_loop import TimerLoop
 from pragmatic_ddd_sqlalchemy.deliveries import transactions
 from tests.support import servers
 from tests.support.durable.fixtures import database, database_named, new_engine
-from tests.support.durable.service import Step, an_app, on_postgresql, publish
+from tests.support.durable.service import Note, Step, an_app, on_postgresql, publish
 from tests.support.tcp_gate import TcpGate
 from tests.support.waiting import eventually
 
@@ -56,6 +56,8 @@ def test_it_is_not_live_until_a_hanging_connect_has_ended(new_engine, broker, ro
 
     settings = {"outbox.store-timeout": "50ms", "durable.poll-interval": "50ms"}
     app = an_app(engine, settings, roles=role, **broker)
+    # SQLite stands in for a server, on which these short timeouts would interrupt the start.
+    app.store.internals.is_embedded = False
     app.subscriber("ship", event_type=Step)(lambda _: None)
     with app:
         eventually(lambda: app.health().is_ready)
@@ -68,6 +70,22 @@ def test_it_is_not_live_until_a_hanging_connect_has_ended(new_engine, broker, ro
         finally:
             may_connect.set()
         eventually(lambda: app.health().is_ready, app.health)
+
+
+def test_a_wait_for_sqlites_write_lock_is_not_a_stall(database, new_engine, caplog):
+    app = an_app(new_engine(connect_args={"timeout": 300}), {"outbox.store-timeout": "50ms"})
+    with app:
+        # An idle relay only reads, so this write stands for one that records its results.
+        store = app._lifecycle.wiring.limited_store()
+        writer = threading.Thread(target=store.update_inbox, args=[lambda _: None])
+        with database.begin() as long_transaction:
+            long_transaction.execute(sa.insert(Note).values(label="holds the lock"))
+            writer.start()
+            eventually(lambda: caplog.text.count("did not complete update_inbox") > 5)
+            health = app.health()
+        writer.join()
+
+    assert health.is_live, health
 
 
 @pytest.mark.slow

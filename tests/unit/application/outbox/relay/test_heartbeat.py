@@ -243,8 +243,8 @@ def test_a_call_must_outlast_the_stall_timeout_and_its_own(clock, timeouts, wait
             call.check(call.due_at)
         clock.now = call.started_at + waited
 
-        assert bool(heartbeat.check_store_calls(config, [store])) is is_stalled
-        assert heartbeat.check_store_calls(config, [object()]) is None
+        assert bool(heartbeat.check_store_calls(config, store)) is is_stalled
+        assert heartbeat.check_store_calls(config, object()) is None
 
 
 def test_a_store_that_fails_within_a_longer_store_timeout_is_not_a_stall(clock, sleeps):
