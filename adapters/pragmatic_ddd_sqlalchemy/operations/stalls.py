@@ -73,18 +73,15 @@ class StallCheck:
         return outbox_age > STALLED_AFTER and self._runs_without_success()
 
     def time_ahead(self, status: DeliveryStatus) -> dt.timedelta:
-        """Return how far in the future its newest delivery in a status was stored, or zero.
+        """Return how far in the future a delivery in a status was stored or replayed, or zero.
 
-        Only the database's clock writes ``created_at``, so that clock must have been set back.
+        Only the database's clock writes ``status_at``, so that clock must have been set back.
         """
-        delivery = self.sql.tables.deliveries.c
-        limit = self._ago(-_TOLERATED_CLOCK_STEP)
-        query = self.sql.select([status], delivery.created_at).where(
-            delivery.status_at > limit,  # a bound for the index
-            delivery.created_at > limit,
-        )
-        created_at = self.connection.scalar(query.order_by(delivery.status_at.desc()).limit(1))
-        return dt.timedelta() if created_at is None else utc(created_at) - self.group.now
+        status_at = self.sql.tables.deliveries.c.status_at
+        is_ahead = status_at > self._ago(-_TOLERATED_CLOCK_STEP)
+        query = self.sql.select([status], status_at).where(is_ahead)
+        latest = self.connection.scalar(query.order_by(status_at.desc()).limit(1))
+        return dt.timedelta() if latest is None else utc(latest) - self.group.now
 
     def _may_be_overdue(self, pending_age: dt.timedelta | None) -> bool:
         # That age does not include the longest delay, which may belong to another event name.

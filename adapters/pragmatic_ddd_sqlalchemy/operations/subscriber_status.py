@@ -71,8 +71,8 @@ class SubscriberStatus(SubscriberBacklog):
             for five minutes. A delay, a backoff, a dependency, a blocked aggregate and a read
             model's past events do not count.
         has_rate_limit: Whether it is throttled, or has taken a turn within five minutes.
-        stored_ahead_by: How far ahead of the database's clock a waiting event was stored, because
-            that clock has since been set back. It is zero up to two minutes.
+        stored_ahead_by: How far ahead of the database's clock a waiting event was stored or
+            replayed, because that clock has since been set back. It is zero up to two minutes.
     """
 
     handled_per_second: float

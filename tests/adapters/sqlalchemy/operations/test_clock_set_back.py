@@ -14,9 +14,10 @@ from tests.support.durable.store_steps import MAIL, claim, events, finish
 from tests.support.waiting import eventually
 
 
-def set_clock_back(engine, step=HOUR):
+def set_clock_back(engine, step=HOUR, *where):
     stored_at = dt.datetime.now(dt.UTC) + step
-    change(engine, TABLES.deliveries, created_at=stored_at, status_at=stored_at, due_at=stored_at)
+    times = dict.fromkeys(["created_at", "status_at", "due_at"], stored_at)
+    change(engine, TABLES.deliveries, *where, **times)
 
 
 @on_every_database
@@ -37,6 +38,23 @@ def test_a_waiting_event_from_the_future_fails_the_check(shop, cli, is_retrying)
     assert "in the future: ship." in problem["problem"]
     assert problem["problem"] in text_of(visitor_of(shop.app).get("/"))
     assert HOUR / 2 < status_of(shop.app).stored_ahead_by <= HOUR
+
+
+def test_a_replay_while_the_clock_was_fast_counts(shop):
+    shop.store.store(events("a1"))
+    replayed_at = dt.datetime.now(dt.UTC) + HOUR
+    change(shop.engine, TABLES.deliveries, status_at=replayed_at, due_at=replayed_at)
+
+    assert HOUR / 2 < status_of(shop.app).stored_ahead_by <= HOUR
+
+
+def test_the_event_that_is_furthest_ahead_counts(shop):
+    shop.store.store(events("a1 b1"))
+    set_clock_back(shop.engine)
+    is_second = TABLES.deliveries.c.aggregate_id == "b"
+    set_clock_back(shop.engine, 3 * HOUR, is_second)
+
+    assert 2 * HOUR < status_of(shop.app).stored_ahead_by <= 3 * HOUR
 
 
 @on_every_database
