@@ -56,6 +56,8 @@ def test_sigterm_ends_a_worker_that_is_still_loading(tmp_path):
         os.kill(worker_id, signal.SIGTERM)
 
         assert process.wait(20) == ENDED_BY_SIGTERM
+    # A process that the import forks inherits the handler, but must still die of the signal.
+    assert f"child ended with {-signal.SIGTERM}\n" in (tmp_path / "log").read_text()
 
 
 def test_the_first_sigterm_waits_for_a_handler_and_the_second_does_not(tmp_path):

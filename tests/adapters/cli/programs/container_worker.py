@@ -36,6 +36,11 @@ def report_sigterm_action():
 
 
 def slow_app():
+    context = multiprocessing.get_context("fork")
+    child = context.Process(target=signal.raise_signal, args=[signal.SIGTERM])
+    child.start()
+    child.join()
+    print(f"child ended with {child.exitcode}", flush=True)
     wait("loading")
 
 

@@ -2,6 +2,7 @@
 
 import threading
 import time
+from types import SimpleNamespace
 
 import attrs
 import pytest
@@ -12,6 +13,7 @@ from pragmatic_ddd.application.outbox.relay.collaborators import RelayCollaborat
 from pragmatic_ddd.application.outbox.sending import ordered, results, store_calls
 from pragmatic_ddd.application.outbox.sending.timeouts import watchdog
 from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError
+from pragmatic_ddd.ports.metrics import PublishPath
 from pragmatic_ddd.ports.outbox_copy import Copied
 from pragmatic_ddd.testing.faults import ScriptedPublisher, takes, unavailable, waits_for
 from pragmatic_ddd_local import CountingMetrics, InMemoryOutboxStore
@@ -245,6 +247,32 @@ def test_a_call_must_outlast_the_stall_timeout_and_its_own(clock, timeouts, wait
 
         assert bool(heartbeat.check_store_calls(config, store)) is is_stalled
         assert heartbeat.check_store_calls(config, object()) is None
+
+
+def test_a_younger_call_does_not_hide_one_that_hangs(clock):
+    store = object()
+    old_call = watchdog().watching(3600, lambda: 3600, store)
+    young_call = watchdog().watching(3600, lambda: 3600, store)
+
+    with old_call, young_call:
+        for call in [old_call, young_call] * 4:
+            call.check(call.due_at)
+        clock.now = old_call.started_at + 150
+        young_call.started_at = clock.now - 60
+
+        stall = heartbeat.check_store_calls(OutboxRelayConfig(), store)
+
+    assert stall.detail.endswith("has not returned for 150 s")
+
+
+def test_a_call_of_the_internals_counts_as_the_stores():
+    store = SimpleNamespace()
+    store.internals = SimpleNamespace(has_due_rows=lambda: watchdog().calls_of(store))
+    limited = store_calls.with_limits(
+        store, OutboxRelayConfig(), CountingMetrics(), PublishPath.RELAY
+    )
+
+    assert len(limited.internals.has_due_rows()) == 1
 
 
 def test_a_store_that_fails_within_a_longer_store_timeout_is_not_a_stall(clock, sleeps):

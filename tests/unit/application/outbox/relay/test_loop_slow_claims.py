@@ -108,5 +108,14 @@ def test_fast_claims_and_a_single_slow_one_cause_no_wait(claim_seconds):
     assert backoff_after(*claim_seconds) == 0
 
 
+def test_claims_cause_no_wait_until_a_lookup_shows_the_databases_distance():
+    backoff = EmptyClaimBackoff(longest=HOUR)
+
+    for _ in range(2):
+        backoff.record_empty_claim(time.monotonic() - 100)
+
+    assert backoff.remaining() == seconds(0)
+
+
 def test_the_wait_never_exceeds_the_poll_interval():
     assert 20 < backoff_after(100, 100, longest=seconds(30)) <= 30
