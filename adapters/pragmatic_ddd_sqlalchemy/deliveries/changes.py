@@ -21,7 +21,6 @@ from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import SubscriptionRows
 from pragmatic_ddd_sqlalchemy.deliveries.transactions import IWriteTransactions
 from pragmatic_ddd_sqlalchemy.durable.claim_tokens import is_shutting_down, lease_extension
 from pragmatic_ddd_sqlalchemy.durable.clock import Clock, database_clock
-from pragmatic_ddd_sqlalchemy.durable.group import Group
 from pragmatic_ddd_sqlalchemy.durable.rows import (
     EARLY_EVENT,
     DeliveryReference,
@@ -59,7 +58,6 @@ class _LockedDelivery(DeliveryReference):
 class _ChangeResult(NamedTuple):
     changed: list[_LockedDelivery]
     locked_elsewhere: list[_FoundDelivery]
-    locked_dependents: set[str]
 
 
 # Changes locked deliveries at the given time, and returns those that it changed.
@@ -99,7 +97,7 @@ class DeliveryChanges:
             self._set(connection, retries, due_at=at)
             return dead + retries
 
-        return self._run(change, rows)
+        return self._run(change, rows, wakes_dependents=False)
 
     def skip(self, note: str, rows: Sequence[DeliveryReference], *, only_failed: bool) -> int:
         """Make deliveries SKIPPED. They keep their payload until the purge."""
@@ -121,7 +119,7 @@ class DeliveryChanges:
             self._delete_timers(connection, locked)
             return locked
 
-        return self._run(change, rows)
+        return self._run(change, rows, wakes_dependents=True)
 
     def delete_finished(self, rows: Sequence[DeliveryReference]) -> int:
         """Delete DONE and SKIPPED deliveries, which are in no queue."""
@@ -161,7 +159,7 @@ class DeliveryChanges:
             self._delete_timers(connection, skipped)
             return skipped
 
-        return self._run(change, rows, revocation=revocation)
+        return self._run(change, rows, wakes_dependents=True, revocation=revocation)
 
     def _find_again(
         self, connection: sa.Connection, rows: Sequence[DeliveryReference]
@@ -183,6 +181,7 @@ class DeliveryChanges:
         change: _Change,
         rows: Sequence[DeliveryReference],
         *,
+        wakes_dependents: bool,
         revocation: ClaimRevocation | None = None,
     ) -> int:
         count = 0
@@ -190,11 +189,11 @@ class DeliveryChanges:
         to_wake: set[str] = set()
         while True:
             attempt = functools.partial(self._try, change, rows, revocation)
-            changed, rows, locked_dependents = self._transactions.write(attempt)
+            changed, rows = self._transactions.write(attempt)
             count += len(changed)
-            # A claim that has locked one of these may not have seen the change.
-            if to_wake := to_wake | locked_dependents:
-                to_wake = self._transactions.write(functools.partial(self._wake, keys=to_wake))
+            # After the commit, or a claim could park them again.
+            if wakes_dependents and (changed or to_wake):
+                to_wake = self._transactions.write(functools.partial(self._wake, changed, to_wake))
             holders = revocation.holders({row["queue_key"] for row in rows}) if revocation else []
             timeout = _LOCK_TIMEOUT_SECONDS + (revocation.lease_seconds if revocation else 0.0)
             if not (rows or to_wake) or time.monotonic() - started_at > timeout:
@@ -220,8 +219,7 @@ class DeliveryChanges:
         revocation: ClaimRevocation | None,
         connection: sa.Connection,
     ) -> _ChangeResult:
-        group = self._subscriptions.read(connection)
-        now = group.now
+        now = self._subscriptions.read(connection).now
         queues, busy = self._queues.lock(connection, {row["queue_key"] for row in rows})
         lease_ends = self._lease_ends(connection, queues)
         expired = [queues[key] for key, lease_end in lease_ends.items() if lease_end <= now]
@@ -244,11 +242,7 @@ class DeliveryChanges:
         changed_ids = {row["id"] for row in changed}
         emptied = _emptied(queues, [row for row in wanted if row["id"] in changed_ids])
         self._reschedule_unclaimed(connection, queues, emptied)
-        # In this transaction, so that an interrupted command loses no wake-up. A replay wakes them
-        # too, because they check more often while their dependency can run.
-        locked_dependents = self._wake(connection, self._dependents(connection, group, changed))
-        locked_elsewhere = [row for row in wanted if row["id"] not in locked]
-        return _ChangeResult(changed, locked_elsewhere, locked_dependents)
+        return _ChangeResult(changed, [row for row in wanted if row["id"] not in locked])
 
     def _lease_ends(
         self, connection: sa.Connection, queues: dict[str, QueueRow]
@@ -272,17 +266,15 @@ class DeliveryChanges:
                 queue["claimed"] = 0
                 queue["claim_token"] = None
 
-    def _dependents(
-        self, connection: sa.Connection, group: Group, rows: Sequence[_LockedDelivery]
+    def _wake(
+        self, finished: Sequence[_LockedDelivery], keys: set[str], connection: sa.Connection
     ) -> set[str]:
-        """Return the keys of the queues that may be waiting for these deliveries."""
-        if not (names := group.dependents().get(self._name)):
-            return set()
-        found = self._queues.unfinished(connection, group.name, (row["message_id"] for row in rows))
-        return {key for (_, name), key in found.items() if name in names}
-
-    def _wake(self, connection: sa.Connection, keys: set[str]) -> set[str]:
-        """Reschedule queues, and return the keys of those that another transaction has locked."""
+        """Reschedule ``keys`` and the dependents' queues. Return the keys that are locked."""
+        group = self._subscriptions.read(connection)
+        if names := group.dependents().get(self._name):
+            ids = (row["message_id"] for row in finished)
+            found = self._queues.unfinished(connection, group.name, ids)
+            keys = keys | {key for (_, name), key in found.items() if name in names}
         queues, busy = self._queues.lock(connection, keys)
         self._reschedule_unclaimed(connection, queues)
         return busy

@@ -39,7 +39,7 @@ from pragmatic_ddd_sqlalchemy.deliveries.fairness import (
     FairLines,
     place_before_line,
 )
-from pragmatic_ddd_sqlalchemy.deliveries.queues import DeliveryOfMessage, QueueRows
+from pragmatic_ddd_sqlalchemy.deliveries.queues import QueueRows
 from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import SubscriptionRows
 from pragmatic_ddd_sqlalchemy.deliveries.superseding import Superseder
 from pragmatic_ddd_sqlalchemy.durable.claim_tokens import (
@@ -66,8 +66,8 @@ _logger = logging.getLogger(__name__)
 
 _LOCKED_WAIT = dt.timedelta(milliseconds=50)
 _MIN_DEPENDENCY_WAIT = dt.timedelta(seconds=1)
+_FIRST_DEPENDENCY_WAIT = dt.timedelta(seconds=15)
 _MAX_DEPENDENCY_WAIT = dt.timedelta(minutes=5)
-_MAX_BLOCKED_DEPENDENCY_WAIT = dt.timedelta(hours=1)
 _MAX_POSTPONED_QUEUES = 200
 _MAX_COLUMNS = 250  # PostgreSQL rejects more than 1,664 in a result, and SQLite more than 2,000
 
@@ -376,23 +376,22 @@ class Claimer:
             (row, name) for row in rows for name in request.dependencies.get(row["event_type"], ())
         ]
         message_ids = (row["message_id"] for row, _ in needs)
-        if not (unfinished := self._queues.unfinished_rows(connection, group.name, message_ids)):
-            return {}
-        dependents = group.dependents()
-        next_checks: dict[int, dt.datetime] = {}
-        for row, name in needs:
-            if (dependency := unfinished.get((row["message_id"], name))) is None:
-                continue
-            age = group.now - utc(row["due_at"])
-            # A release reads the stored subscriptions, which another deployment may overwrite.
-            if request.subscriber in dependents.get(name, ()):
-                # A crash loses a wake-up, but it also delays other events by a whole lease.
-                wait = min(max(age, self._lease / 2), _longest_wait(dependency, group.now))
-            else:
-                wait = min(age, _MAX_DEPENDENCY_WAIT)
-            check_at = group.now + max(wait, _MIN_DEPENDENCY_WAIT)
-            next_checks[row["id"]] = max(check_at, next_checks.get(row["id"], check_at))
-        return next_checks
+        unfinished = self._queues.unfinished(connection, group.name, message_ids)
+        return {
+            row["id"]: self._next_dependency_check(group, request.subscriber, name, row)
+            for row, name in needs
+            if (row["message_id"], name) in unfinished
+        }
+
+    def _next_dependency_check(
+        self, group: Group, subscriber: str, dependency: str, row: _DependentDelivery
+    ) -> dt.datetime:
+        wait = max(group.now - utc(row["due_at"]), _MIN_DEPENDENCY_WAIT)
+        # A release wakes only the stored dependents, which another deployment may overwrite.
+        if subscriber in group.dependents().get(dependency, ()):
+            # A crash loses a wake-up, but it also delays other events by a whole lease.
+            wait = max(wait, min(self._lease / 2, _FIRST_DEPENDENCY_WAIT))
+        return group.now + min(wait, _MAX_DEPENDENCY_WAIT)
 
     def _runnable(  # noqa: PLR0917  # the state of one claim
         self,
@@ -512,14 +511,6 @@ def _shares(queues: Sequence[QueueRow], request: ClaimRequest) -> list[QueueRow]
         shares.append(share)
         left -= share["claimed"]
     return shares
-
-
-def _longest_wait(dependency: DeliveryOfMessage, now: dt.datetime) -> dt.timedelta:
-    """A dependency has no wake-up to lose before it can run. A replay wakes its dependents."""
-    if dependency["status"] == DeliveryStatus.FAILED:
-        return _MAX_BLOCKED_DEPENDENCY_WAIT
-    until_due = utc(dependency["due_at"]) - now
-    return min(max(until_due, _MAX_DEPENDENCY_WAIT), _MAX_BLOCKED_DEPENDENCY_WAIT)
 
 
 def _positions(queues: Sequence[QueueRow]) -> list[QueuePosition]:

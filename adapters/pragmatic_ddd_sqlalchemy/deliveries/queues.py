@@ -80,16 +80,12 @@ class _SnapshotCheck(QueueKey):
     is_outdated: int
 
 
-class DeliveryOfMessage(TypedDict):
-    """The state of a message for one subscriber."""
-
+class _DeliveryOfMessage(TypedDict):
     message_id: str
     consumer_group: str
     subscriber: str
     queue_key: str
     seq: int | None
-    status: str
-    due_at: StoredTime
 
 
 class _FailedDelivery(DeliveryAttempts):
@@ -134,7 +130,7 @@ class QueueRows:
         self._heads = deliveries.select(_Head, by="queue_key seq", index=QUEUE_INDEX)
         self._first = deliveries.query(_FIRST, QUEUE_INDEX)
         self._of_messages = deliveries.select(
-            DeliveryOfMessage, by="message_id", index=MESSAGE_INDEX
+            _DeliveryOfMessage, by="message_id", index=MESSAGE_INDEX
         )
         self._lock_deliveries = deliveries.select(_FailedDelivery, by="id", skip_locked=True)
         self._find_deliveries = deliveries.select(DeliveryId, by="id")
@@ -225,16 +221,9 @@ class QueueRows:
         self, connection: sa.Connection, group: str, message_ids: Iterable[str]
     ) -> dict[tuple[str, str], str]:
         """Return the queue key of each unfinished delivery, by message id and subscriber."""
-        rows = self.unfinished_rows(connection, group, message_ids)
-        return {identity: row["queue_key"] for identity, row in rows.items()}
-
-    def unfinished_rows(
-        self, connection: sa.Connection, group: str, message_ids: Iterable[str]
-    ) -> dict[tuple[str, str], DeliveryOfMessage]:
-        """Return the unfinished deliveries, by message id and subscriber."""
         ids = [{"message_id": message_id} for message_id in set(message_ids)]
         return {
-            (row["message_id"], row["subscriber"]): row
+            (row["message_id"], row["subscriber"]): row["queue_key"]
             for row in self._of_messages.fetch(connection, ids)
             if row["consumer_group"] == group and row["seq"] is not None
         }

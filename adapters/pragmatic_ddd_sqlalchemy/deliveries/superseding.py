@@ -187,7 +187,6 @@ class Superseder:
         self._blocked.ignore(
             request.subscriber, [queue for queue in blocked if queue.key in unchanged]
         )
-        self._defer_for_locked_dependents(connection, group, request, step)
         changed = self._apply(connection, group, request, step)
         return bool(changed or unchanged or expired)
 
@@ -208,43 +207,6 @@ class Superseder:
             for queue in queues
             if queue["queue_key"] not in step.incomplete
         ]
-
-    def _defer_for_locked_dependents(
-        self, connection: sa.Connection, group: Group, request: ClaimRequest, step: _Step
-    ) -> None:
-        """Leave a step to the next claim if it could not wake a dependent.
-
-        The dependent of a retry or a dead letter may not check by itself for an hour.
-        """
-        dependents = self._dependent_queues(connection, group, request, step.successors)
-        _, busy = self._queues.lock(connection, set().union(*dependents.values()))
-        deferred = {key for key, keys in dependents.items() if not busy.isdisjoint(keys)}
-        step.successors = {
-            candidate: successor
-            for candidate, successor in step.successors.items()
-            if candidate.row["queue_key"] not in deferred
-        }
-        step.replacements.intersection_update(step.successors.values())
-
-    def _dependent_queues(
-        self,
-        connection: sa.Connection,
-        group: Group,
-        request: ClaimRequest,
-        candidates: Collection[_Candidate],
-    ) -> dict[str, set[str]]:
-        """Return the keys of the queues that may wait for these deliveries, by their own queue."""
-        if not (dependents := group.dependents().get(request.subscriber)):
-            return {}
-        own_keys = {
-            candidate.row["message_id"]: candidate.row["queue_key"] for candidate in candidates
-        }
-        found: dict[str, set[str]] = {}
-        unfinished = self._queues.unfinished(connection, group.name, own_keys)
-        for (message_id, name), key in unfinished.items():
-            if name in dependents:
-                found.setdefault(own_keys[message_id], set()).add(key)
-        return found
 
     def _plan(
         self,
@@ -359,9 +321,13 @@ class Superseder:
         crashes = _inherited_crashes(skipped, step.successors)
         self._set_crashes.execute(connection, [row for row in crashes if row["id"] in locked])
         changed = {candidate.row["queue_key"] for candidate in skipped}
-        to_wake = self._dependent_queues(connection, group, request, skipped)
+        to_wake = set()
+        if dependents := group.dependents().get(request.subscriber):
+            message_ids = (candidate.row["message_id"] for candidate in skipped)
+            unfinished = self._queues.unfinished(connection, group.name, message_ids)
+            to_wake = {key for (_, name), key in unfinished.items() if name in dependents}
         # A dependent whose queue is locked checks again by itself.
-        queues, _ = self._queues.lock(connection, changed.union(*to_wake.values()))
+        queues, _ = self._queues.lock(connection, changed | to_wake)
         self._queues.reschedule(
             connection, [queue for queue in queues.values() if not queue["claim_token"]]
         )
