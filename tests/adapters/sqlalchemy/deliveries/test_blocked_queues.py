@@ -1,7 +1,8 @@
 """``latest_only=True`` skips the same deliveries if a subscriber has too many failures to read."""
 
 import contextlib
-import math
+import datetime as dt
+import types
 
 import attrs
 import pytest
@@ -17,22 +18,37 @@ from tests.adapters.sqlalchemy.deliveries.test_latest_only import (
     fail,
     reasons,
 )
-from tests.support.durable.service import HOUR, TABLES, Echo, Step, on_every_database, publish
-from tests.support.durable.store_steps import SHIP, events, finish, labels
+from tests.support.durable.service import (
+    HOUR,
+    TABLES,
+    Echo,
+    Step,
+    change,
+    on_every_database,
+    publish,
+)
+from tests.support.durable.store_steps import SHIP, claim, events, finish, labels
 
 _FAILURES = "b1 c1 d1 e1 f1"
+_BLOCKING = [DeliveryStatus.RETRYING, DeliveryStatus.FAILED]
 
 
 @pytest.fixture(autouse=True)
-def _small_bounds(monkeypatch):
+def clock(monkeypatch):
+    """The time that paces the sweep, which has small pages."""
+    clock = types.SimpleNamespace(seconds=0.0, monotonic=lambda: clock.seconds)
+    monkeypatch.setattr(blocked_queues, "time", clock)
     monkeypatch.setattr(blocked_queues, "_FEW_DELIVERIES", 3)
     monkeypatch.setattr(blocked_queues, "_SWEEP_PAGE_SIZE", 2)
-    monkeypatch.setattr(blocked_queues, "_SWEEP_INTERVAL_SECONDS", math.inf)
+    return clock
 
 
 @pytest.fixture
 def store(transactions):
-    """A subscriber with more dead letters than a claim reads. The type ``echo`` has a delay."""
+    """A subscriber with more dead letters than a claim reads. They have failed in one batch.
+
+    The type ``echo`` has a delay, and ``plain`` does not have the option.
+    """
     store = SqlAlchemyDeliveryStore(transactions, TABLES, "shop", HOUR)
     plain = attrs.evolve(SHIP, event_type="plain")
     store.register([SHIP, plain, attrs.evolve(SHIP, event_type="echo", delay=HOUR)])
@@ -41,28 +57,44 @@ def store(transactions):
     return store
 
 
-def store_delayed(store, names):
-    for label in names.split():
+@pytest.fixture
+def poll(clock):
+    """Unlike ``drain``, it does not call ``has_work``, which searches exhaustively."""
+
+    def poll(store, count=6, *, interval=1):
+        handled = []
+        for _ in range(count):
+            clock.seconds += interval
+            queues = claim_latest(store)
+            finish(store, queues)
+            handled += queues
+        return labels(handled)
+
+    return poll
+
+
+def hide_pending_events(store):
+    """Store newer ones, which stay pending."""
+    for label in ("u1", "v1", "w1"):
         store.store(events(label, event_type="echo"))
 
 
-def poll(store, count=10):
-    """Unlike ``drain``, it does not call ``has_work``, which searches exhaustively."""
-    handled = []
-    for _ in range(count):
-        queues = claim_latest(store)
-        finish(store, queues)
-        handled += queues
-    return labels(handled)
+def set_times(database, names):
+    """Give deliveries distinct times in the past, since SQLite has only milliseconds."""
+    deliveries = TABLES.deliveries
+    for index, label in enumerate(names.split()):
+        moment = dt.datetime(2020, 1, 1, microsecond=index * 1000, tzinfo=dt.UTC)
+        change(database, deliveries, deliveries.c.message_id == label, status_at=moment)
 
 
 @on_every_database
-@pytest.mark.parametrize("status", [DeliveryStatus.RETRYING, DeliveryStatus.FAILED])
+@pytest.mark.parametrize("status", _BLOCKING)
 def test_the_next_claim_finds_a_new_event(store, database, status):
     store.store(events("a1"))
     fail(store, claim_latest(store), status)
-    store_delayed(store, "u1 v1 w1 x1")
-    assert not poll(store, 2)
+    hide_pending_events(store)
+    set_times(database, "b1 c1 d1 u1 v1 w1")
+    assert not claim_latest(store)
 
     store.store(events("a2"))
 
@@ -70,45 +102,74 @@ def test_the_next_claim_finds_a_new_event(store, database, status):
     assert reasons(database).keys() == {"a1"}
 
 
-@on_every_database
-@pytest.mark.parametrize("handle", [poll, drain])
-def test_an_event_that_arrived_during_the_failing_call_is_found(store, monkeypatch, handle):
-    if handle is poll:
-        monkeypatch.setattr(blocked_queues, "_SWEEP_INTERVAL_SECONDS", 0)
+@pytest.mark.parametrize("status", _BLOCKING)
+def test_the_sweep_finds_an_event_that_arrived_during_the_failing_call(
+    store, database, poll, status
+):
     store.store(events("a1"))
     running = claim_latest(store)
     store.store(events("a2"))
-    store_delayed(store, "r1 s1 t1 u1 v1 w1 x1")
+    hide_pending_events(store)
+    set_times(database, "a2 b1 c1 d1")
     assert not poll(store)
 
-    fail(store, running)
+    fail(store, running, status)
 
-    assert handle(store) == "a2"
-
-
-def test_a_batch_that_is_larger_than_a_page_is_read_completely(store, monkeypatch):
-    monkeypatch.setattr(blocked_queues, "_SWEEP_INTERVAL_SECONDS", 0)
-    store.store(events("b2 c2 d2 e2 f2"))
-    store_delayed(store, "u1 v1 w1 x1")
-
-    assert sorted(poll(store).split()) == ["b2", "c2", "d2", "e2", "f2"]
+    assert poll(store) == "a2"
 
 
-def test_the_sweep_is_paced(store):
-    store.store(events("f2"))
-    store_delayed(store, "r1 s1 t1 u1 v1 w1 x1")
-    assert not poll(store)
+@on_every_database
+def test_the_sweep_passes_a_batch_that_is_larger_than_a_page(store, database, transactions, poll):
+    store.store(events("a1 g1 h1 i1"))
+    fail(store, claim_latest(store))
+    store.store(events("a2 b2 c2 d2 e2 f2"))
+    hide_pending_events(store)
+    set_times(database, "g1 h1 i1 a1 a2 b2 c2 d2 e2 f2")
+    new_process = SqlAlchemyDeliveryStore(transactions, TABLES, "shop", HOUR)
+
+    handled = poll(new_process, 2, interval=0)  # a page with a result is followed by the next
+
+    assert sorted(handled.split()) == ["a2", "b2", "c2", "d2", "e2", "f2"]
 
 
-def test_queues_without_a_successor_are_examined_once(store, monkeypatch):
-    monkeypatch.setattr(blocked_queues, "_SWEEP_INTERVAL_SECONDS", 0)
+@pytest.mark.parametrize("is_exhaustive", [False, True])
+def test_a_dead_letter_supersedes_another(store, database, poll, is_exhaustive):
+    """A batch that commits early and then fails leaves such a queue, before the option is set."""
+    store.store(events("a1 a2"))
+    fail(store, claim(store))
+    change(database, TABLES.deliveries, TABLES.deliveries.c.message_id == "a2", status="FAILED")
+    set_times(database, "b1 c1 d1")
+
+    assert not (drain(store) if is_exhaustive else poll(store, interval=10))
+    assert reasons(database).keys() == {"a1"}
+
+
+@pytest.mark.parametrize(("has_backlog", "interval"), [(True, 0.5), (False, 10)])
+def test_the_sweep_is_paced(store, poll, monkeypatch, has_backlog, interval):
+    if has_backlog:
+        hide_pending_events(store)
+    sweep = blocked_queues.BlockedQueues._sweep
+    pages = []
+    monkeypatch.setattr(
+        blocked_queues.BlockedQueues, "_sweep", lambda *arguments: pages.append(sweep(*arguments))
+    )
+
+    assert not poll(store, 8, interval=interval / 4)
+
+    assert len(pages) == 2
+
+
+def test_queues_without_a_successor_are_examined_once(store, database, poll, clock, monkeypatch):
     monkeypatch.setattr(superseding, "_STEP_QUEUES", 1)
     store.store(events("f2"))
-    for label in ("b2", "c2", "d2", "e2"):
-        store.store(events(label, event_type="plain"))
+    store.store(events("b2 c2 d2 e2", event_type="plain"))
+    hide_pending_events(store)
+    set_times(database, "f2 b2 c2 d2 e2")
+    assert poll(store, 10) == "f2"
 
-    assert poll(store, 20) == "f2"
-    assert [store.claim([LATEST])[0].next_in for _ in range(6)] == [None] * 6
+    for _ in range(8):  # several sweeps
+        clock.seconds += 1
+        assert store.claim([LATEST])[0].next_in > dt.timedelta()
     assert not store.has_work([LATEST])
 
 
@@ -135,11 +196,11 @@ def test_the_tester_does_not_wait_for_the_sweep(app, outbox_tester):
     with contextlib.closing(outbox_tester(app)) as outbox:
         publish(app, _FAILURES)
         outbox.deliver(raise_errors=False)
-        publish(app, "r2 s2 t2 u2", kind=Echo)
-        outbox.deliver()
+        publish(app, "g1")
+        outbox.deliver(raise_errors=False)
 
-        publish(app, "f2")
+        publish(app, "g2")
         publish(app, "v2 w2 x2 y2", kind=Echo)
         outbox.deliver()
 
-    assert handled == ["f2"]
+    assert handled == ["g2"]

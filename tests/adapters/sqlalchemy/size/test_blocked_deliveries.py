@@ -252,6 +252,7 @@ def test_reads_do_not_grow(server, tmp_path, monkeypatch):
     # The library's bound must be below the smaller size. Each claim then reads as much as it may.
     monkeypatch.setattr(blocked_queues, "_SWEEP_PAGE_SIZE", 50)
     monkeypatch.setattr(blocked_queues, "_SWEEP_INTERVAL_SECONDS", 0)
+    monkeypatch.setattr(blocked_queues, "_IDLE_SWEEP_INTERVAL_SECONDS", 0)
 
     with own_database(server, tmp_path) as url, contextlib.ExitStack() as stack:
         engine = sa.create_engine(url)
