@@ -146,6 +146,8 @@ def test_a_dead_letter_supersedes_another(store, database, poll, is_exhaustive):
 
 @pytest.mark.parametrize(("has_backlog", "interval"), [(True, 0.5), (False, 10)])
 def test_the_sweep_is_paced(store, poll, monkeypatch, has_backlog, interval):
+    store.store(events("b2", event_type="plain"))  # finding it again does not hurry the sweep
+    assert not poll(store, 1, interval=10)
     if has_backlog:
         hide_pending_events(store)
     sweep = blocked_queues.BlockedQueues._sweep
@@ -154,9 +156,9 @@ def test_the_sweep_is_paced(store, poll, monkeypatch, has_backlog, interval):
         blocked_queues.BlockedQueues, "_sweep", lambda *arguments: pages.append(sweep(*arguments))
     )
 
-    assert not poll(store, 8, interval=interval / 4)
+    assert not poll(store, 16, interval=interval / 4)
 
-    assert len(pages) == 2
+    assert len(pages) == 4
 
 
 def test_queues_without_a_successor_are_examined_once(store, database, poll, clock, monkeypatch):
@@ -171,6 +173,18 @@ def test_queues_without_a_successor_are_examined_once(store, database, poll, clo
         clock.seconds += 1
         assert store.claim([LATEST])[0].next_in > dt.timedelta()
     assert not store.has_work([LATEST])
+
+
+def test_a_queue_is_forgotten_once_it_is_no_longer_blocked(store, poll):
+    store.store(events("b2", event_type="plain"))
+    assert not poll(store, 1)
+    search = store._claimer._superseder._blocked._searches["ship"]
+    assert len(search.without_successor) == 1
+
+    store.store(events("b3"))
+
+    assert poll(store, 10, interval=10) == "b2 b3"
+    assert not search.without_successor
 
 
 def test_nothing_is_skipped_behind_a_dead_letter_without_the_option(store, database):
