@@ -156,9 +156,9 @@ def test_the_sweep_is_paced(store, poll, monkeypatch, has_backlog, interval):
         blocked_queues.BlockedQueues, "_sweep", lambda *arguments: pages.append(sweep(*arguments))
     )
 
-    assert not poll(store, 16, interval=interval / 4)
+    assert not poll(store, 24, interval=interval / 4)
 
-    assert len(pages) == 4
+    assert len(pages) == 6
 
 
 def test_queues_without_a_successor_are_examined_once(store, database, poll, clock, monkeypatch):
