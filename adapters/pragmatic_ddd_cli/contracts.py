@@ -167,7 +167,11 @@ def _check_producer(
         raise CommandError(f"{path} has none of this application's events: {advice}")
     if fields := checker.never_sent(locked):
         print_remark(f"the producer does not send these fields: {', '.join(fields)}")
-    for problem in (*checker.lost_by_upcasters(locked), *checker.stricter_than_producer(locked)):
+    for problem in (
+        *checker.ahead_of_producer(locked),
+        *checker.lost_by_upcasters(locked),
+        *checker.stricter_than_producer(locked),
+    ):
         print_remark(problem)
     return checker.check_producer(locked, is_latest_only=is_latest_only)
 

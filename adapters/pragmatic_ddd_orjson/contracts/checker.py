@@ -100,6 +100,20 @@ class ContractChecker:
             for field in fields.names
         ]
 
+    def ahead_of_producer(self, lock: Lock) -> Iterator[str]:
+        """Describe the versions of this code that another service has not defined yet."""
+        owners = _owners(lock)
+        for name, reader in sorted(self._readers.items()):
+            if owners.get(name) != name:
+                continue
+            latest = lock[name].revisions[-1].version
+            if reader.version > latest:
+                yield (
+                    f"{name}: the producer does not have version {reader.version} yet, only "
+                    f"{latest}; it must declare the same fields for it, or values can be lost, "
+                    "because this application will not upcast that version"
+                )
+
     def lost_by_upcasters(self, lock: Lock) -> Iterator[str]:
         """Describe the values of another service's latest schemas that upcasting loses."""
         for name, problem, is_upcast in self._losses(lock, sorted(self._readers)):
@@ -241,7 +255,10 @@ class ContractChecker:
         """Yield each problem, with a fix unless it is a mismatch of fields."""
         reader, version = self._readers.get(name), revision.version
         if reader is None:
-            advice = f"add {name!r} to the aliases of the class that should read it"
+            advice = (
+                f"correct a misspelled name, or add {name!r} to the aliases of the class that "
+                "should read it"
+            )
             yield "no class has this name or alias", advice
         elif version > reader.version:
             problem = f"version {version} is newer than the class's version {reader.version}"
@@ -280,7 +297,9 @@ class ContractChecker:
     ) -> Iterator[tuple[str, str]]:
         if name not in self.written:
             if owners[name] == name and name not in self._readers:
-                yield "they no longer receive it", "update the consumers that subscribe to it"
+                # The lock does not record whether the removed class was a received event.
+                fix = "update its consumers (none, if this service only received it)"
+                yield "they no longer receive it", fix
             return
         (current,) = self.written[name].revisions
         formers = [alias for alias in self.written[name].aliases if owners.get(alias) == alias]

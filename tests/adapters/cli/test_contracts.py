@@ -467,7 +467,8 @@ def test_a_consumer_is_warned_if_its_upcaster_loses_a_value_of_the_producer(even
     command = f"check --producer {FILE}"
 
     assert "the value of a is lost" in events(Code(version=2, up=dict, b=ZERO), command).err
-    assert events(Code(version=2, up=moved, b=ZERO), command).err == ""
+    (remark,) = events(Code(version=2, up=moved, b=ZERO), command).err.splitlines()
+    assert "does not have version 2 yet" in remark
 
 
 def test_accepting_a_break_by_a_wrong_name_shows_the_right_one(events):

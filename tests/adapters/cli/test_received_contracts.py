@@ -152,6 +152,44 @@ def test_a_passing_producer_check_is_no_reason_to_forget_stored_events(events):
     assert "; if no such event is stored any more, run" in events(second_version(), "check").out
 
 
+def test_a_field_that_the_producer_added_later_is_not_to_be_forgotten(events):
+    Code(a=int, b=str).lock()  # the producer has forgotten the schema without b
+    FILE.rename("producer.json")
+    Code(a=int).lock()
+    new = Consumer(a=int, b=str)
+
+    assert events(new, "check --producer producer.json").code == 0
+    (found,) = json.loads(events(new, "check --json").out)["breaks"]
+    assert "--producer" not in found["fix"]
+    assert "if the producer has always sent such a field, run" in found["fix"]
+
+
+@pytest.mark.parametrize(
+    "new", [second_version(), second_version(name="shop.new", aliases=("shop.paid",))]
+)
+def test_a_version_that_the_producer_lacks_is_named_but_passes(events, new):
+    command = f"check --strict --producer {FILE}"
+    Code(a=int).lock()
+
+    ahead = events(new, command)
+
+    assert ahead.code == 0
+    assert "shop.paid: the producer does not have version 2 yet, only 1" in ahead.err
+    assert events(second_version(), "lock").code == 0
+    assert events(new, command).err == ""
+
+
+def test_a_misspelled_or_removed_class_gets_a_consumers_advice_too(events):
+    Code(a=int).lock()
+    misspelled = Consumer("shop.payed", a=int)
+
+    stored, consumers = json.loads(events(misspelled, "check --json").out)["breaks"]
+
+    assert "correct a misspelled name" in stored["fix"]
+    assert "none, if this service only received it" in consumers["fix"]
+    assert events(misspelled, "lock --forget shop.paid --consumers-ready shop.paid").code == 0
+
+
 def test_a_consumer_may_read_a_field_that_the_producer_has_always_sent(events):
     Code(a=int).lock()
 
