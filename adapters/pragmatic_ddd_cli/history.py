@@ -184,7 +184,8 @@ def _rows_of(event: TimelineEvent, *, has_groups: bool) -> Iterator[list[object]
 def _not_found(target: Target, aggregate_type: str, aggregate_id: str) -> CommandError:
     problem = (
         f"no event or timer has the aggregate type {aggregate_type!r} and the id {aggregate_id!r}: "
-        "both must match exactly, as `pragmatic-ddd list` shows them, or the rows have been purged"
+        "both must match exactly, as `pragmatic-ddd list` shows them (for another service's "
+        "events, with --subscriber NAME), or the rows have been purged"
     )
     names = known_names.aggregate_types(target)
     if aggregate_type not in names and (listed := ", ".join(sorted(names - {""}))):

@@ -142,8 +142,6 @@ def list_messages(
             group = _group_of(target, subscriber, group)
             found = target.jobs(group).search(fields, where, limit=limit, after=after)
             jobs = _of_subscriber(found.jobs, subscriber)
-            omitted = "any events from other services that are done or skipped"
-            print_remark(f"not searched: {omitted}; {_WHERE_TO_FIND}")
             _print_search(attrs.evolve(found, jobs=tuple(jobs.values())), as_json=as_json)
             return
         source = target.messages(subscriber, group, mentions_dead_letters=False)
@@ -164,10 +162,6 @@ def list_messages(
         shows_failures = any(view.outcome is Outcome.FAILED for view in views.values())
         if subscriber is None and (statuses or error or not shows_failures):
             target.mention_durable_dead_letters()
-        is_about_outbox = bool(statuses or unconfirmed or error)
-        is_search = where != MessageFilter() or not page.entries
-        if subscriber is None and is_search and not is_about_outbox:
-            print_remark(f"not included: any events from other services; {_WHERE_TO_FIND}")
     if as_json:
         messages = [message_views.entry_json(entry, views) for entry in page.entries]
         print_json({"messages": messages, "next_after_id": page.next_after_id})
@@ -175,8 +169,12 @@ def list_messages(
         print_remark("no messages match")
     else:
         message_views.print_entries(page.entries, views)
-        if page.next_after_id is not None:
-            print_remark(f"next page: --after-id {page.next_after_id}")
+    is_about_outbox = bool(statuses or unconfirmed or error)
+    is_search = where != MessageFilter() or not page.entries
+    if subscriber is None and is_search and not is_about_outbox:
+        print_remark(f"not included: any events from other services; {_WHERE_TO_FIND}")
+    if page.next_after_id is not None and not as_json:
+        print_remark(f"next page: --after-id {page.next_after_id}")
 
 
 def show(
@@ -277,11 +275,14 @@ def _print_search(page: JobPage, *, as_json: bool) -> None:
     if as_json:
         result = attrs.asdict(page, recurse=False)
         print_json({"messages": list(map(message_views.job_json, result.pop("jobs"))), **result})
-        return
-    if page.jobs:
+    elif page.jobs:
         message_views.print_jobs(page.jobs)
     elif page.next_after is None:
         print_remark("no messages match")
+    omitted = "any events from other services that are done or skipped"
+    print_remark(f"not searched: {omitted}; {_WHERE_TO_FIND}")
+    if as_json:
+        return
     if page.unreadable:
         print_remark(
             f"warning: {page.unreadable} payloads could not be read, so they were not searched; "

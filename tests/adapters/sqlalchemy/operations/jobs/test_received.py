@@ -47,6 +47,25 @@ def test_list_says_where_a_handled_event_of_another_service_is(run, receipts):
     assert message_id in run("history show shop.send-receipt 123").out
 
 
+@pytest.mark.parametrize(
+    "options", ["--aggregate 123", "--field order_id=1", "--field order_id=1 --subscriber mail"]
+)
+def test_an_empty_search_ends_with_where_else_to_look(run, receipts, options):
+    from_another_service(receipts, SendReceipt(aggregate_id="123", order_id=1))
+
+    *_, result, remark = run(f"list {options}").err.splitlines()
+
+    assert result == "no messages match"
+    assert "history show" in remark
+
+
+def test_history_names_a_list_that_has_the_events_of_another_service(run, receipts):
+    from_another_service(receipts, SendReceipt(aggregate_id="123", order_id=1))
+
+    run("history show shop.send-receipt 12").assert_error(1, "--subscriber NAME")
+    assert "shop.send-receipt 123" in words(run("list --subscriber mail").out)
+
+
 def test_a_search_with_matches_says_that_others_may_be_missing(run, receipts):
     from_another_service(receipts, SendReceipt(order_id=1))
     own = through_a_broker(receipts, SendReceipt(order_id=1))
@@ -116,6 +135,12 @@ def test_the_console_links_to_the_handled_events_of_another_service(receipts, qu
     done = visitor.get(link.replace("&amp;", "&"))
     assert message_id in done.text
     assert NOTICE not in text_of(done)
+
+
+def test_the_console_links_to_handled_events_before_event_chains(receipts):
+    page = visitor_of(receipts.app).get("/messages?q=123").text
+
+    assert page.index(NOTICE) < page.index("search the event chains")
 
 
 def test_the_consoles_link_escapes_the_searched_id(receipts):
