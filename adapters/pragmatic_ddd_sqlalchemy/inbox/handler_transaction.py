@@ -14,8 +14,8 @@ handler call code that commits.
 
 A lazy mark may follow the handler's side effects. If it finds that the server has closed the pooled
 connection, or has none to spare, it is repeated on a new one, because a new attempt would repeat
-those effects. If it cannot connect at all, or only read, the retry reserves a writable connection
-before it calls the handler. Its transaction still begins at the first use, because a handler may
+those effects. If it cannot connect at all, or only read, the next calls reserve a writable
+connection before their handler runs. A transaction still begins at the first use, as a handler may
 rely on that: it can prepare an ``after_begin`` listener, or outlast the server's timeout for idle
 transactions.
 """
@@ -192,7 +192,7 @@ class HandlerTransactions(Generic[WorkT]):
                     attempt += 1
                 elif self._outages.is_outage(error, watch, key):
                     if self.is_lazy and (watch.step is Step.CONNECT or is_read_only(cause)):
-                        self._failed_connects.note_failure(key)
+                        self._failed_connects.note_failure()
                     raise unavailable(error).with_traceback(error.__traceback__) from cause
                 else:
                     raise
@@ -233,10 +233,9 @@ class HandlerTransactions(Generic[WorkT]):
                 bind = self._bind(session)
                 watch.connect(bind.engine)
                 if self.is_lazy:
-                    needs_reserve = self._failed_connects.must_connect_first(key)
+                    needs_reserve = self._failed_connects.must_connect_first()
                     if needs_reserve and isinstance(bind, sa.Engine):
                         reserved = _reserve_connection(bind, self.table, guard, slots)
-                        self._failed_connects.note_success(key)
                     watch.start(Step.HANDLER)
                     with on_first_use(session, connect, is_async=bind.dialect.is_async):
                         call_handler()

@@ -10,8 +10,9 @@ a real outage, the next delivery does not get as far as the handler, or its COMM
 full.
 """
 
-import threading
+import math
 from collections import deque
+from time import monotonic
 
 import attrs
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
@@ -34,6 +35,8 @@ from pragmatic_ddd_sqlalchemy.primitives.error_types import also_matching
 
 _MAX_OUTAGES_PER_EVENT = 2
 _MAX_TRACKED_OUTAGES = 10_000
+# Twice the longest delay of a retry in an outage, so that each failed retry extends it in time.
+_CONNECT_FIRST_SECONDS = 60.0
 
 
 @attrs.frozen(eq=False)
@@ -67,34 +70,21 @@ class OutageClassifier:
 
 @attrs.define(eq=False)
 class FailedConnects:
-    """Decides which lazy calls connect first, so that no outage keeps repeating their side effects.
+    """Decides when lazy calls connect first, so that no outage keeps repeating their side effects.
 
-    After a failure to connect, all calls do, until one of them succeeds. The event that has failed
-    does until it succeeds itself, because the pool may still have connections for some calls while
-    the server refuses new ones. Thread-safe.
+    They do until no connect has failed for a while. A success proves nothing, because the pool may
+    still have connections for some calls while the server refuses new ones. Thread-safe.
     """
 
-    _is_failing: bool = attrs.field(default=False, init=False)
-    _keys: dict[tuple[str, ...], None] = attrs.field(factory=dict, init=False)  # oldest first
-    _lock: threading.Lock = attrs.field(factory=threading.Lock, init=False)
+    _failed_at: float = attrs.field(default=-math.inf, init=False)
 
-    def must_connect_first(self, key: tuple[str, ...]) -> bool:
-        """Return whether the call for this event needs a connection before its handler runs."""
-        return self._is_failing or key in self._keys
+    def must_connect_first(self) -> bool:
+        """Return whether a call needs a connection before its handler runs."""
+        return monotonic() - self._failed_at < _CONNECT_FIRST_SECONDS
 
-    def note_failure(self, key: tuple[str, ...]) -> None:
-        """Note that the call for this event could not connect."""
-        with self._lock:
-            self._is_failing = True
-            self._keys[key] = None
-            if len(self._keys) > _MAX_TRACKED_OUTAGES:  # other processes have handled the oldest
-                del self._keys[next(iter(self._keys))]
-
-    def note_success(self, key: tuple[str, ...]) -> None:
-        """Note that the call for this event has connected first."""
-        with self._lock:
-            self._is_failing = False
-            self._keys.pop(key, None)
+    def note_failure(self) -> None:
+        """Note that a call could not connect."""
+        self._failed_at = monotonic()
 
 
 def unavailable(error: Exception) -> InboxUnavailableError:

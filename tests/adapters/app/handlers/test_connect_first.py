@@ -220,19 +220,36 @@ def calls(new_engine):
 
 
 @on_postgresql
-def test_handlers_connect_lazily_again_except_for_the_event_that_has_failed(calls):
-    calls.fail_to_connect("failed", "held back")
+def test_handlers_connect_lazily_again_once_no_retry_can_still_fail(calls, monkeypatch):
+    now = 0
+    monkeypatch.setattr(outages, "monotonic", lambda: now)
+    calls.fail_to_connect("failed")
+    now = 50
+    calls.fail_to_connect("held back")
 
-    for event in ("first", "second", "failed", "failed"):
-        calls.run(event)
+    now = 109
+    calls.run("first")
+    calls.run("second")
+    now = 111
+    calls.run("third")
 
-    assert calls.checked_out == [
-        ("failed", 0),
-        ("first", 1),
-        ("second", 0),
-        ("failed", 1),
-        ("failed", 0),
-    ]
+    assert calls.checked_out == [("failed", 0), ("first", 1), ("second", 1), ("third", 0)]
+
+
+@on_postgresql
+def test_a_success_on_a_surviving_connection_repeats_no_further_side_effect(calls):
+    calls.run("before the outage")
+    calls.is_refusing.set()
+    calls.checked_out.clear()
+
+    for number in range(3):
+        # A concurrent call has the only connection.
+        with calls.engine.connect(), pytest.raises(InboxUnavailableError):
+            calls.run(f"failed {number}")
+        calls.run(f"handled {number}")
+
+    called = [event for event, _ in calls.checked_out]
+    assert called == ["failed 0", "handled 0", "handled 1", "handled 2"]
 
 
 @on_postgresql
@@ -351,15 +368,3 @@ def test_a_handler_is_not_called_with_a_connection_that_the_server_has_closed(ca
         calls.run("event")
 
     assert calls.checked_out == [("event", 0)]
-
-
-def test_the_oldest_failure_is_forgotten_first(monkeypatch):
-    monkeypatch.setattr(outages, "_MAX_TRACKED_OUTAGES", 2)
-    failed = outages.FailedConnects()
-    keys = [("a",), ("b",), ("c",)]
-
-    for key in keys:
-        failed.note_failure(key)
-    failed.note_success(("other",))
-
-    assert [failed.must_connect_first(key) for key in keys] == [False, True, True]
