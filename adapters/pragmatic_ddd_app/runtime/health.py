@@ -24,9 +24,10 @@ sends what it leaves.
 
 A database call hangs once it has outlasted both ``outbox.stall-timeout`` and four times its own
 timeout. That is ``outbox.store-timeout``, which doubles up to the lease after a call has timed out,
-or half of ``durable.lease`` for subscribers and timers. Calls that fail or time out are an outage,
-in which the process stays live. A handler's own calls and the wait for notifications do not count.
-Nor do calls to SQLite, whose wait for the write lock ends by itself.
+or half of ``durable.lease`` for subscribers and timers. Opening a new connection for a handler's
+session counts too, with a timeout of 10 s. Calls that fail or time out are an outage, in which the
+process stays live. A handler's statements, its wait for a pooled connection and the wait for
+notifications do not count. Nor do calls to SQLite, whose wait for the write lock ends by itself.
 
 ``subscribers`` is not live while more than ``durable.max-abandoned-handlers`` handlers are still
 running after their timeout or a skip, or if the event loop's thread pool then stays full for a

@@ -203,7 +203,9 @@ class Runtime:
 
     def _check_store_calls(self) -> ComponentHealth | None:
         durable = [] if self._subscriptions.durable is None else [self._transactions]
-        return check_store_calls(self._outbox_config, self._wiring.store, *durable)
+        store = self._wiring.store
+        handler_connects = store.engine.dialect  # they are watched under it
+        return check_store_calls(self._outbox_config, store, handler_connects, *durable)
 
     def _hold_destination(self, stack: contextlib.ExitStack) -> None:
         """Refuse the start before it registers anything, if the outbox sends elsewhere."""

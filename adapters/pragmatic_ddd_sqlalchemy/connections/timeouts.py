@@ -12,7 +12,7 @@ These cases need a timeout of their own:
 
 - A sync driver other than psycopg, psycopg2, pg8000 or PyMySQL may not be interrupted.
 - Connecting through ``creator`` or ``do_connect`` is not interrupted, nor is a wait for SQLite's
-  write lock or for an exhausted pool.
+  write lock or for an exhausted pool. The health check reports a connect that hangs.
 - The server session is not terminated behind a pooler, with MySQL Connector/Python, or on MySQL and
   MariaDB over a Unix socket.
 """
@@ -284,7 +284,36 @@ def _install_hooks(engine: sa.Engine) -> None:
         )
         wrap_method(dialect, "connect", connect)
         wrap_method(dialect, "do_ping", _ping)
+        _watch_connects(engine.pool)
         vars(dialect)[_HOOKED] = True
+
+
+def _watch_connects(pool: sa.Pool) -> sa.Pool:
+    """Watch only new connections, because a wait for a full pool is not a stall."""
+    wrap_method(pool, "_invoke_creator", _create_watched)
+    wrap_method(pool, "recreate", lambda recreate: _watch_connects(recreate()))
+    return pool
+
+
+def _create_watched(
+    create: Callable[[ConnectionPoolEntry], DBAPIConnection], entry: ConnectionPoolEntry
+) -> DBAPIConnection:
+    """Let the health check find a handler's connect that hangs, under the engine's dialect."""
+    checkout = _unpinned_checkout()
+    if checkout is None or current_store_call.get() is not None:  # a store call has its own watch
+        return create(entry)
+    seconds = checkout.timeout_seconds
+
+    def warn() -> float:
+        _logger.warning(
+            "a new database connection was not established within %g s: if the engine has a "
+            "creator or a do_connect listener, give it a timeout",
+            seconds,
+        )
+        return seconds
+
+    with watchdog().watching(seconds, warn, checkout.engine.dialect):
+        return create(entry)
 
 
 def _ping(ping: Callable[[DBAPIConnection], bool], dbapi_connection: DBAPIConnection) -> bool:

@@ -171,8 +171,8 @@ class DeliveryMonitor:
             _logger.warning(
                 "subscriber %r has been handling event %s for more than %g s, which can hold up "
                 "its other events. To end calls that hang, set its timeout= or "
-                "durable.handler-timeout. If the duration is expected, raise "
-                "consumer.slow-handler-threshold",
+                "durable.handler-timeout, which do not limit a wait for a connection. If the "
+                "duration is expected, raise consumer.slow-handler-threshold",
                 item.queue.subscriber,
                 escape_controls(item.delivery.message.message_id),
                 self.health.slow_after.total_seconds(),
