@@ -8,7 +8,10 @@ import attrs
 
 from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd.application.outbox.config import OutboxRelayConfig
-from pragmatic_ddd.application.outbox.sending.failure_classification import BrokerHealth
+from pragmatic_ddd.application.outbox.sending.failure_classification import (
+    BrokerHealth,
+    describe_outage,
+)
 from pragmatic_ddd.application.outbox.sending.results import Batch, Sender
 from pragmatic_ddd.application.outbox.sending.store_calls import StoreActivity
 from pragmatic_ddd.application.outbox.sending.timeouts import watchdog
@@ -91,7 +94,7 @@ class Heartbeat:
             return ComponentHealth.not_ready(problem)
         if (sending := self._longest_send_seconds()) > limit:
             return ComponentHealth.not_live(f"stalled: a send has not returned for {sending:.0f} s")
-        problem = "the broker is unavailable" if self.broker.is_away else self._round_problem
+        problem = describe_outage(self.broker) if self.broker.is_away else self._round_problem
         return ComponentHealth.not_ready(problem) if problem else ComponentHealth.ready()
 
     def _senders(self) -> list[Sender]:

@@ -31,6 +31,7 @@ from pragmatic_ddd.application.inputs.arguments import of_type, safe_repr
 from pragmatic_ddd.application.logs.log_lines import describe_error
 from pragmatic_ddd.application.outbox.config import mode_of
 from pragmatic_ddd.application.outbox.relay.loop import OutboxRelay
+from pragmatic_ddd.application.outbox.sending.failure_classification import describe_outage
 from pragmatic_ddd.errors import PragmaticError
 from pragmatic_ddd.ports import ILifecycle, OutboxMode
 
@@ -218,7 +219,7 @@ class RelayService:
         while self._signal is None:
             done = relay.run_once()
             if relay.health.is_away:
-                _logger.error("the broker is unavailable: due messages stay in the outbox")
+                _logger.error("%s: due messages stay in the outbox", describe_outage(relay.health))
                 return FAILURE
             if not done.claimed:
                 break

@@ -38,6 +38,7 @@ from pragmatic_ddd.errors import (
     BrokerUnavailableError,
     EventPublishError,
     EventUnconfirmedError,
+    InboxUnavailableError,
     PartitionUnavailableError,
     PragmaticError,
 )
@@ -84,6 +85,7 @@ class BrokerHealth:
     _next_probe: float | None = attrs.field(default=None, init=False)
     _is_probing: bool = attrs.field(default=False, init=False)
     _ramp: int | None = attrs.field(default=None, init=False)
+    _is_database_outage: bool = attrs.field(default=False, init=False)
     _reminder: Reminder = attrs.field(factory=Reminder, init=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
@@ -195,6 +197,7 @@ class BrokerHealth:
     def _record_outage(self, error: BaseException, *, certain: bool) -> None:
         with self._lock:
             self._unconfirmed_in_a_row += 1
+            self._is_database_outage = isinstance(error.__cause__, InboxUnavailableError)
             is_away = self._next_probe is not None
             if not (
                 certain or is_away or self._unconfirmed_in_a_row >= _UNCONFIRMED_OUTAGE_THRESHOLD
@@ -321,6 +324,12 @@ class ResultClassifier:
             exc_info=error.__cause__ if type(error) is EventPublishError else None,
             extra=message_fields(message, attempt=claimed.attempts + 1),
         )
+
+
+def describe_outage(health: BrokerHealth) -> str:
+    """Name what is unavailable. Without a broker, a send stores the event in the database."""
+    is_database = health._is_database_outage  # noqa: SLF001  # the class is public
+    return "the database is unavailable" if is_database else "the broker is unavailable"
 
 
 def is_user_interrupt(error: BaseException) -> bool:
