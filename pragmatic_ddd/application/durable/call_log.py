@@ -116,7 +116,7 @@ def _consequence(handler: DurableHandler, failure: Failure) -> str:
     if handler.is_independent(delivery.message):
         return "dead-lettered it; it needs a replay or skip"
     if is_replaceable and handler.latest_only:
-        return "dead-lettered it; a later event of the same type supersedes it"
+        return "dead-lettered it; it stays until a replay, a skip or a later event of the same type"
     return "dead-lettered it; later events of its aggregate wait for a replay or skip"
 
 

@@ -81,7 +81,7 @@ def test_a_repeated_traceback_is_replaced_by_the_event_that_has_it(harness, reco
     [
         ({}, {}, "later events of its aggregate wait"),
         ({"is_ordered": False}, {}, "needs a replay"),
-        ({"latest_only": True}, {}, "supersedes"),
+        ({"latest_only": True}, {}, "stays until a replay, a skip or a later event"),
         (
             {"latest_only": True},
             {"takeovers": 5, "crashes": 4},
