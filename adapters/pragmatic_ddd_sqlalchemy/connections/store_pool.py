@@ -15,7 +15,9 @@ import concurrent.futures
 import contextlib
 import functools
 import logging
+import math
 import threading
+import time
 import weakref
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
@@ -101,8 +103,10 @@ class StorePool:
 
     def close(self) -> None:
         """Close the separate pools and the event loop. The next call opens new ones."""
+        # A ``do_connect`` listener that hangs blocks the store's loop.
+        deadline = time.monotonic() + _JOIN_SECONDS
         for loop in list(self._own):
-            self._close_pool(loop)
+            self._close_pool(loop, deadline)
         with self._lock:
             cleaner = self._cleaner
             self._cleaner = None
@@ -196,18 +200,24 @@ class StorePool:
             _logger.exception("closing an idle database connection failed")
         return has_closed
 
-    def _close_pool(self, loop: asyncio.AbstractEventLoop | None) -> None:
+    def _close_pool(
+        self, loop: asyncio.AbstractEventLoop | None, deadline: float = math.inf
+    ) -> None:
         with self._lock:
             own = self._own.pop(loop, None)
         if own is not None:
             for pool in own.remove_all():
-                self._dispose(pool, loop)
+                self._dispose(pool, loop, deadline)
 
-    def _dispose(self, pool: sa.Pool, loop: asyncio.AbstractEventLoop | None) -> None:
+    def _dispose(
+        self, pool: sa.Pool, loop: asyncio.AbstractEventLoop | None, deadline: float = math.inf
+    ) -> None:
         if not self.engine.dialect.is_async:
             pool.dispose()
         elif loop is None:
-            call_on(self._thread.loop, close_connections(pool))
+            with contextlib.suppress(concurrent.futures.CancelledError):
+                closing = close_connections(pool)
+                call_on(self._thread.loop, closing, cancel_if=lambda: time.monotonic() > deadline)
         elif loop is application_loop_of(self.engine).available():
             with contextlib.suppress(OutboxStoreError):
                 self._call_on_application(loop, close_connections(pool))

@@ -49,6 +49,10 @@ from pragmatic_ddd.ports.outbox import IListeningStore, IOutboxStore
 
 _logger = logging.getLogger(__name__)
 
+_SHUTDOWN_TIMEOUT = dt.timedelta(seconds=30)
+# Enough to record the results if the first wait was in a signal handler that kept a lock.
+_SECOND_SHUTDOWN_TIMEOUT = dt.timedelta(seconds=2)
+
 _ZERO = dt.timedelta()
 _MIN_SLEEP = dt.timedelta(milliseconds=1)
 _REFUSED_SLEEP = dt.timedelta(seconds=1)
@@ -100,6 +104,7 @@ class OutboxRelay:
     _claim_backoff: "EmptyClaimBackoff" = attrs.field(init=False, repr=False)
     _wake_up: WakeUp = attrs.field(init=False)
     _stopping: bool = attrs.field(default=False, init=False)
+    _has_outlasted_shutdown: bool = attrs.field(default=False, init=False)
     # Reentrant: a signal handler may call shutdown() in the thread that runs the relay.
     _running: threading.RLock = attrs.field(init=False)
     _is_running: bool = attrs.field(init=False)
@@ -265,7 +270,7 @@ class OutboxRelay:
         if self._thread is None:
             self._thread = JoinableThread("outbox-relay", self.run)
             self._thread.start()
-            call_at_exit(self.shutdown)
+            call_at_exit(self._shut_down_at_exit)
 
     def check_health(self) -> ComponentHealth:
         """Return the relay's liveness and readiness, from any thread and without blocking.
@@ -299,7 +304,7 @@ class OutboxRelay:
         self._collaborators.progress.is_stopping = True
         self._wake_up.notify()
 
-    def shutdown(self, timeout: dt.timedelta = dt.timedelta(seconds=30)) -> bool:
+    def shutdown(self, timeout: dt.timedelta = _SHUTDOWN_TIMEOUT) -> bool:
         """Stop the relay and wait until the results of its batch are recorded. Idempotent.
 
         Args:
@@ -313,6 +318,7 @@ class OutboxRelay:
         self.stop()
         deadline = time.monotonic() + timeout.total_seconds()
         if not self._running.acquire(timeout=timeout.total_seconds()):
+            self._has_outlasted_shutdown |= timeout >= _SHUTDOWN_TIMEOUT
             return False
         self._running.release()
         if self._is_running:
@@ -332,6 +338,12 @@ class OutboxRelay:
         traceback: TracebackType | None,
     ) -> None:
         self.shutdown()
+
+    def _shut_down_at_exit(self) -> None:
+        if self._has_outlasted_shutdown:
+            self.shutdown(_SECOND_SHUTDOWN_TIMEOUT)
+        else:
+            self.shutdown()
 
     def _reset(self) -> None:
         self._wake_up = WakeUp()
