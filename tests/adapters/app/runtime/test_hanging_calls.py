@@ -1,18 +1,36 @@
 """A process is not live while one database call hangs, but stays live in an outage."""
 
+import asyncio
 import datetime as dt
 import secrets
 import threading
 
 import pytest
 import sqlalchemy as sa
+from sqlalchemy import orm
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
-from pragmatic_ddd.application.outbox.relay import heartbeat
+from pragmatic_ddd.application.durable.calls import current_call
+from pragmatic_ddd.application.outbox.relay import heartbeat, loop
+from pragmatic_ddd.application.outbox.sending.timeouts import watchdog
+from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd_app.runtime.timer_loop import TimerLoop
+from pragmatic_ddd_sqlalchemy.connections import store_pool
 from pragmatic_ddd_sqlalchemy.deliveries import transactions
+from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
+from pragmatic_ddd_sqlalchemy.inbox import transaction_watch
+from pragmatic_ddd_sqlalchemy.primitives import event_loops
 from tests.support import servers
 from tests.support.durable.fixtures import database, database_named, new_engine
-from tests.support.durable.service import Note, Step, an_app, on_postgresql, publish
+from tests.support.durable.service import (
+    HOUR,
+    Note,
+    Step,
+    an_app,
+    notes,
+    on_postgresql,
+    publish,
+)
 from tests.support.tcp_gate import TcpGate
 from tests.support.waiting import eventually
 
@@ -70,6 +88,146 @@ def test_it_is_not_live_until_a_hanging_connect_has_ended(new_engine, broker, ro
         finally:
             may_connect.set()
         eventually(lambda: app.health().is_ready, app.health)
+
+
+@on_postgresql
+@pytest.mark.parametrize("hook", ["creator", "do_connect", "async do_connect"])
+def test_it_is_not_live_while_a_handlers_connect_hangs(
+    database, new_engine, hook, monkeypatch, caplog
+):
+    monkeypatch.setattr(transaction_watch, "TIMEOUT_SECONDS", 0.05)
+    may_connect = threading.Event()
+
+    def fetch_token(*_):
+        assert current_call.get() is None or may_connect.wait(60)
+
+    def connect():
+        fetch_token()
+        arguments, options = database.dialect.create_connect_args(database.url)
+        return database.dialect.connect(*arguments, **options)
+
+    def ship(event: Step, session: orm.Session):
+        session.add(Note(label=event.label))
+
+    async def ship_async(event: Step, session: AsyncSession):
+        ship(event, session)
+
+    if hook == "creator":
+        engine = new_engine(poolclass=sa.NullPool, creator=connect)
+    elif hook == "do_connect":
+        engine = new_engine(poolclass=sa.NullPool)
+        sa.event.listen(engine, "do_connect", fetch_token)
+    else:
+        url = database.url.set(drivername="postgresql+asyncpg")
+        engine = create_async_engine(url, poolclass=sa.NullPool)
+        sa.event.listen(engine.sync_engine, "do_connect", fetch_token)
+    app = an_app(engine, {"durable.poll-interval": "50ms"})
+    app.subscriber("ship", timeout=HOUR)(ship_async if engine.dialect.is_async else ship)
+    getattr(engine, "sync_engine", engine).dispose()  # the new pool must be watched too
+
+    def observe():
+        try:
+            publish(an_app(database), "a1")
+            eventually(lambda: database_detail(app), app.health)
+            assert app.health_response("/healthz")[1] == 503
+        finally:
+            monkeypatch.undo()  # the retry has the usual time
+            may_connect.set()
+        eventually(lambda: notes(database) == ["a1"] and app.health().is_live, app.health)
+
+    async def run():
+        async with app:
+            await asyncio.to_thread(observe)
+
+    asyncio.run(run())
+
+    assert "creator or a do_connect listener, give it a timeout" in caplog.text
+
+
+@on_postgresql
+def test_a_handlers_wait_for_a_full_pool_is_not_a_stall(database, new_engine, monkeypatch):
+    monkeypatch.setattr(transaction_watch, "TIMEOUT_SECONDS", 0.05)
+    engine = new_engine(pool_size=1, max_overflow=0, pool_timeout=60)
+    app = an_app(engine, {"durable.poll-interval": "50ms"})
+    is_called = threading.Event()
+
+    @app.subscriber("ship")
+    def ship(event: Step, session: orm.Session):
+        is_called.set()
+        session.add(Note(label=event.label))
+
+    with app, engine.connect():
+        publish(an_app(database), "a1")
+        assert is_called.wait(20)
+        as_long = watchdog().watching(0.05, lambda: 0.05)
+        with as_long:
+            eventually(lambda: as_long.timeouts > heartbeat._TIMEOUTS_OF_A_STALL + 1)
+        assert (database_detail(app), notes(database)) == (None, [])
+
+
+@on_postgresql
+def test_closing_a_store_does_not_wait_for_a_listener_that_blocks_its_loop(database, monkeypatch):
+    monkeypatch.setattr(store_pool, "_JOIN_SECONDS", 0.05)
+    monkeypatch.setattr(event_loops, "_STOP_TIMEOUT_SECONDS", 0.05)
+    url = database.url.set(drivername="postgresql+asyncpg")
+    pool = store_pool.StorePool(create_async_engine(url, poolclass=sa.NullPool).sync_engine)
+    is_blocked = threading.Event()
+    may_continue = threading.Event()
+
+    def block():
+        is_blocked.set()
+        may_continue.wait(60)
+
+    pool.run(lambda engine: engine.connect().close())
+    pool._thread.loop.call_soon_threadsafe(block)
+    assert is_blocked.wait(20)
+    closer = threading.Thread(target=pool.close)
+    closer.start()
+    try:
+        eventually(lambda: not closer.is_alive())
+    finally:
+        may_continue.set()
+
+
+def test_the_exit_does_not_wait_again_for_a_relay_that_hangs(new_engine, monkeypatch):
+    exit_hooks = []
+    monkeypatch.setattr(loop, "call_at_exit", exit_hooks.append)
+    monkeypatch.setattr(loop, "_SHUTDOWN_TIMEOUT", dt.timedelta(milliseconds=10))
+    monkeypatch.setattr(loop, "_SECOND_SHUTDOWN_TIMEOUT", dt.timedelta(milliseconds=10))
+    engine = new_engine(poolclass=sa.NullPool)
+    is_hanging = threading.Event()
+    may_connect = threading.Event()
+
+    @sa.event.listens_for(engine, "do_connect")
+    def fetch_token(*_):
+        if threading.current_thread().name == "outbox-relay":
+            is_hanging.set()
+            may_connect.wait(60)
+
+    with an_app(engine) as app:
+        try:
+            assert is_hanging.wait(20)
+            assert not app._lifecycle.runtime.relay.shutdown(loop._SHUTDOWN_TIMEOUT)
+            (exit_hook,) = exit_hooks
+            exiting = threading.Thread(target=exit_hook)
+            exiting.start()
+            eventually(lambda: not exiting.is_alive(), seconds=15)
+        finally:
+            may_connect.set()
+
+
+def test_readiness_names_the_database_in_a_service_without_a_broker(new_engine, monkeypatch):
+    def fail(*_, **__):
+        raise OutboxStoreError("the token has expired")
+
+    app = an_app(new_engine())
+    app.subscriber("ship", event_type=Step)(lambda _: None)
+    monkeypatch.setattr(SqlAlchemyDeliveryStore, "store_and_claim", fail)
+
+    with app:
+        publish(app, "a1")
+        expected = "the database is unavailable"
+        eventually(lambda: app.health().components["relay"].detail == expected, app.health)
 
 
 def test_a_wait_for_sqlites_write_lock_is_not_a_stall(database, new_engine, caplog):
