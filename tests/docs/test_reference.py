@@ -23,9 +23,10 @@ def test_only_the_pages_about_releases_name_a_release() -> None:
     """A code block may show the current version, as in a log line or a wheel's name."""
     docs = _REFERENCE.parent
     project = tomllib.loads((docs.parent / "pyproject.toml").read_text(encoding="utf-8"))
-    current = project["project"]["version"].partition(".dev")[0]
+    current = re.split(r"\.dev|rc", project["project"]["version"])[0]
     changelog = (docs.parent / "CHANGELOG.md").read_text(encoding="utf-8")
-    released = re.findall(r"^## \[?(\d+\.\d+\.\d+)", changelog, re.MULTILINE)
+    # A development release has a row of a table instead of a heading.
+    released = re.findall(r"^(?:##|\|) (\d+\.\d+\.\d+)", changelog, re.MULTILINE)
     exempt = ("adr/", "reference/benchmarks.md", "upgrading-older.md")
 
     mentions = []
