@@ -233,7 +233,7 @@ def test_the_figures_in_a_readme_are_rows_of_the_benchmarks(readme: Path) -> Non
     def rows_of(page: Path) -> set[str]:
         header = "| pragmatic-ddd | procrastinate | PgQueuer | Oban |"
         table = page.read_text(encoding="utf-8").partition(header)[2].partition("\n\n")[0]
-        return set(re.findall(r"(?:\| [\d,.*\N{EN DASH}]+ ){4}", table))
+        return set(re.findall(r"(?:\| [\d,.\N{EN DASH}]+ ){4}", table.replace("**", "")))
 
     assert rows_of(readme)
     assert rows_of(readme) <= rows_of(_ROOT / "docs/reference/benchmarks.md")
