@@ -86,20 +86,14 @@ class DeclaresSubscribers(ABC):
                 handler's first parameter.
             topic: The topic or topics that its events come from. Defaults to the topic to which
                 the application would publish them.
-            inbox: ``True`` handles each event once, ``"watermark"`` also drops late events, and an
-                ``IInbox`` replaces both. The handler then takes a second parameter, which it must
-                not commit: the inbox's session, or a unit of work if it is annotated as one.
-            on_gap: What a watermark inbox does when earlier events are missing; by default, wait.
             condition: Returns whether to handle an event. It may be an ``async def``.
             depends_on: The names of subscribers that must have handled the event first.
-            delivery: Whether the handler is called immediately or after the configured delay. With
-                ``durable=True``, ``delay`` replaces it.
             allow_commit: Lets the handler pass its session to short CRUD helpers that commit.
                 ``commit()`` and ``rollback()`` then act on a savepoint, and nothing is stored until
                 the handler returns, so a task that saves its progress should keep its own session.
                 It needs durable subscribers or an inbox.
-            concurrency: How many aggregates each process handles at once. This and the following
-                arguments need durable subscribers, which ``Application.service`` always has.
+            concurrency: How many aggregates each process handles at once. The arguments from here
+                to ``fair_by`` need durable subscribers, which ``Application.service`` always has.
             batch_size: Passes a list of up to this many events, in one transaction.
             retry: The number of attempts, the backoff, and the exceptions that are special.
             delay: The time between an event's arrival and the first attempt.
@@ -111,6 +105,13 @@ class DeclaresSubscribers(ABC):
                 aggregate is stored.
             fair_by: The name of a header. Events with different values take turns, instead of
                 running oldest first.
+            inbox: ``True`` handles each event once, ``"watermark"`` also drops late events, and an
+                ``IInbox`` replaces both. The handler then takes a second parameter, which it must
+                not commit: the inbox's session, or a unit of work if it is annotated as one. A
+                durable subscriber handles each event once without an inbox.
+            on_gap: What a watermark inbox does when earlier events are missing; by default, wait.
+            delivery: Whether the handler is called immediately or after the configured delay. With
+                ``durable=True``, ``delay`` replaces it.
 
         Raises:
             SubscriptionError: The handler does not fit the arguments, its event is not in

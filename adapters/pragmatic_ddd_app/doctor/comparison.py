@@ -377,7 +377,8 @@ class StoredWorkComparison:
 
 def undeclared_saga_fix(name: str) -> str:
     """Return the advice for the stored work of a saga that the code lacks."""
-    return f"add it to Application(sagas=[...]); {_rename_fix(name)}; {_elsewhere_fix(name)}"
+    declare = "add it with router.saga(...), or list it in sagas="
+    return f"{declare}; {_rename_fix(name)}; {_elsewhere_fix(name)}"
 
 
 def _past_events_fix(model: ReadModel, *, was_loaded: bool) -> str:
