@@ -108,7 +108,7 @@ class OrjsonEventSerializer:
         return self.registry.knows(event_type)
 
     def schema_of(self, event_class: type[DomainEvent]) -> dict[str, Any]:
-        """Return the JSON Schema (draft-07) of an event's payload. Added in 0.3.
+        """Return the JSON Schema (draft-07) of an event's payload.
 
         ``required`` lists the fields without a default. Recursive types are in ``definitions``,
         and all others are described in place. Validators are not described.

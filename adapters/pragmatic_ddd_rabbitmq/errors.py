@@ -23,7 +23,6 @@ from pragmatic_ddd.errors import (
 )
 
 CONTENT_TOO_LARGE: Final = 311
-CONNECTION_FORCED: Final = 320
 ACCESS_REFUSED: Final = 403
 NOT_FOUND: Final = 404
 PRECONDITION_FAILED: Final = 406

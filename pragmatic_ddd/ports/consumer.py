@@ -56,7 +56,7 @@ class ReceivedEvent:
         addressee: The intended recipients.
         topic: The topic that it came from, or an empty string if unknown.
         has_stable_aggregate_id: False if a decoder generates another one for each copy of the
-            message. Added in 0.4.
+            message.
         outbox_claim: Without a broker, the claim on its outbox row. Broker adapters leave it unset.
     """
 

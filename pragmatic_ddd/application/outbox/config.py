@@ -122,10 +122,10 @@ class OutboxRelayConfig:
             rejects a store in another mode.
         destination: A name of up to 300 characters for the place to which this process sends. It
             distinguishes equal topics on two brokers. If it is not set, a name such as
-            ``rocketmq:orders`` is derived. Added in 0.8.
+            ``rocketmq:orders`` is derived.
         previous_destination: Confirms a move of the outbox from the destination with this name.
             Set it for one deploy only, because it stops that destination's senders in any database
-            that this process opens. Added in 0.8.
+            that this process opens.
     """
 
     poll_interval: dt.timedelta = _duration(dt.timedelta(minutes=5))

@@ -63,7 +63,7 @@ class RelayApplication:
         is_idle: With ``--once``, it is called whenever no message is due. Relaying continues until
             it returns true, so that background subscribers can finish and raise more events.
         purge: With ``--once``, it is called last, to delete the old rows of other tables. Its
-            argument returns whether a signal has asked to stop. Added in 0.4.
+            argument returns whether a signal has asked to stop.
     """
 
     relay: OutboxRelay = attrs.field(validator=of_type(OutboxRelay))
