@@ -4,7 +4,6 @@ import bisect
 import datetime as dt
 import enum
 import pkgutil
-import re
 from typing import Any, TypeAlias, get_origin
 
 import attrs
@@ -20,7 +19,6 @@ _Field: TypeAlias = "attrs.Attribute[Any]"  # the fields have various types
 _APPLICATION_DEFAULTS = settings_source(MappingConfigurationSource({}))
 # A description with these words explains a default that the field's own value does not show.
 _COMPUTED_DEFAULT = "If it is not set,"
-_RELEASE_REMARK = re.compile(r" Added in [\d.]+")
 _UNITS = {
     "d": dt.timedelta(days=1),
     "h": dt.timedelta(hours=1),
@@ -42,8 +40,7 @@ def section(prefix: str, path: str) -> str:
     for name, description in descriptions.items():
         key = f"{prefix}.{name.replace('_', '-')}"
         default = "automatic" if _COMPUTED_DEFAULT in description else _default(key, fields[name])
-        text = _RELEASE_REMARK.sub("", description)
-        rows.append((f"`{key}`", default, _allowed(fields[name]), text))
+        rows.append((f"`{key}`", default, _allowed(fields[name]), description))
     _summary, *remarks = docstrings.description(config)
     introduction = " ".join([f"These settings are the fields of `{config.__name__}`.", *remarks])
     return f"{introduction}\n\n{table(('Key', 'Default', 'Allowed', 'Description'), rows)}"
