@@ -206,6 +206,12 @@ class ValueCodecs(HookConverter):
         owner, arguments = origin_of(annotation), typing.get_args(annotation)
         if annotation in self._base_hooks:
             return self._base_hooks[annotation]
+        if isinstance(annotation, TypeVar):
+            raise ConversionError(
+                f"{annotation!r} is a type variable: give its class a type argument, as in "
+                "Box[Money]. For a generic event, remove its name, and declare a named subclass "
+                "for each type, as in class Paid(Envelope[Money], name=...)"
+            )
         if isinstance(annotation, Key):
             return self._key(unwrap(annotation.annotation))
         if owner in (typing.Union, types.UnionType):

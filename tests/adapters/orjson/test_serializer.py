@@ -14,7 +14,7 @@ import attrs
 import pytest
 
 from pragmatic_ddd import DomainEvent
-from pragmatic_ddd.errors import EventDeserializationError, EventSerializationError
+from pragmatic_ddd.errors import EventDeserializationError, EventSerializationError, EventTypeError
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer, TextFormat, ValueCodecs
 from tests.adapters.orjson import postponed
 
@@ -352,3 +352,25 @@ def test_a_small_payload_keeps_no_spare_buffer() -> None:
         tracemalloc.stop()
 
     assert allocated < 2 * sum(map(len, payloads))
+
+
+def test_a_generic_event_is_rejected_with_advice_that_works() -> None:
+    class Envelope(DomainEvent, Generic[T], name="test.envelope"):
+        body: T
+
+    class PercentageSent(Envelope[Percentage], name="test.percentage-sent"):
+        pass
+
+    with pytest.raises(EventTypeError, match=r"field body: ~T is a type variable: .* subclass"):
+        OrjsonEventSerializer(EventTypeRegistry(Envelope))
+
+    serializer = OrjsonEventSerializer(EventTypeRegistry(PercentageSent))
+    event = PercentageSent(aggregate_id="1", body=Percentage(5))
+    payload = serializer.serialize(event)
+
+    assert serializer.deserialize(payload, event_type=event.event_type, event_version=1) == event
+
+
+def test_a_generic_value_without_its_type_argument_is_rejected() -> None:
+    with pytest.raises(TypeError, match=r"item: ~T is a type variable: .* Box\[Money\]"):
+        ValueCodecs().codec(Box)
