@@ -195,8 +195,9 @@ def resend(
     Requeued rows keep their creation time, so they precede newer events and raise the oldest unsent
     age. They get a new `sent_at`.
 
-    A durable subscriber that already has a later event of the aggregate gets a lost event late. It
-    does not get one that was stored before for its service's durable subscribers.
+    A durable subscriber that already has a later event of the aggregate gets a lost event late.
+    But the event is withheld if the service has already received it, so a resend does not backfill
+    a subscriber that you added later.
 
     A watermark inbox that has moved past a lost event drops it. To apply that event, first add a
     subscriber with `inbox=True` and a `condition` on the missing ids.
