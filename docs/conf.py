@@ -21,8 +21,10 @@ extensions = [
     "sphinx.ext.doctest",
     "sphinx.ext.intersphinx",
     "sphinx.ext.napoleon",
+    "sphinx_copybutton",
     "import_paths",
     "readable_api",
+    "search_entries",
 ]
 # Source links add a page for each module, which is slow. `make docs QUICK=1` omits them.
 if not os.environ.get("QUICK"):
@@ -55,6 +57,14 @@ if os.environ.get("ONLINE"):
 
 html_theme = "furo"
 html_title = f"{project} {release}"
+html_static_path = ["_static"]
+html_css_files = ["tables.css"]
+# Sphinx opens a relative path from the working directory.
+html_search_scorer = str(Path(__file__).parent / "_ext" / "search_scorer.js")
+
+# In a block with prompts, the button copies only the commands.
+copybutton_prompt_text = "$ "
+copybutton_line_continuation_character = "\\"
 
 
 def _link_to_upgrading(_app: Sphinx, _path: Path, _page: str, content: list[str]) -> None:

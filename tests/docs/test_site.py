@@ -1,10 +1,29 @@
-"""The documentation refers to files that exist."""
+"""The documentation refers to files that exist, and the site's search and copy button work."""
 
+import json
+import os
 import re
+import shutil
+import subprocess
+import sys
 from pathlib import Path
+
+import pytest
+from playwright.sync_api import expect
+
+from tests.adapters.console.browser import chromium
 
 ROOT = Path(__file__).parents[2]
 PAGES = [*sorted(ROOT.glob("*.md")), *sorted(ROOT.glob("docs/**/*.md"))]
+
+TIMEOUT_MS = 30_000
+CATALOGUES = ["reference/configuration.md", "reference/warnings.md"]
+# The other pages of a small site, because the whole manual takes a minute to build.
+SAMPLE_PAGES = {
+    "index.md": "# Start\n\n```console\n$ pip install \\\n    shop\nInstalled shop\n$ shop\n```\n",
+    "rabbitmq.md": "# RabbitMQ\n\n## Outbox poll interval\n\n## Change in place not stored\n",
+    "adr/0001-use-rabbitmq.md": "# Use RabbitMQ\n",
+}
 
 
 def test_paths_in_the_documentation_exist():
@@ -20,3 +39,87 @@ def test_links_in_the_readme_exist():
 
     assert links
     assert [link for link in links if not (ROOT / link).exists()] == []
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory):
+    pytest.importorskip("sphinx")
+    folder = tmp_path_factory.mktemp("site")
+    for subfolder in ("adr", "reference"):
+        (folder / subfolder).mkdir()
+    for name in CATALOGUES:
+        shutil.copy(ROOT / "docs" / name, folder / name)
+    for name, text in SAMPLE_PAGES.items():
+        (folder / name).write_text(text)
+
+    # Without -W, because the catalogues link to pages that this site lacks.
+    done = subprocess.run(
+        [sys.executable, "-m", "sphinx", "-q", "-c", ROOT / "docs", ".", "html"],
+        cwd=folder,
+        env=os.environ | {"QUICK": "1", "ONLINE": ""},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+
+    assert done.returncode == 0, done.stdout + done.stderr
+    return folder / "html"
+
+
+@pytest.fixture(scope="module")
+def page():
+    with chromium() as browser:
+        yield browser.new_page(permissions=["clipboard-read", "clipboard-write"])
+
+
+def search(page, site, query):
+    """Return the addresses of the results, best first."""
+    page.goto(f"{(site / 'search.html').as_uri()}?q={query}")
+    expect(page.locator(".search-summary")).to_contain_text("finished", timeout=TIMEOUT_MS)
+    return [link.get_attribute("href") for link in page.locator("ul.search > li > a").all()]
+
+
+@pytest.mark.parametrize("catalogue", CATALOGUES)
+def test_every_warning_code_and_setting_has_an_index_entry_and_an_anchor(site, catalogue):
+    source = (ROOT / "docs" / catalogue).read_text()
+    names = re.findall(r"^\| `([a-z]+[.-][^`]+)` \|", source, re.MULTILINE)
+    html = (site / catalogue).with_suffix(".html").read_text()
+    script = (site / "searchindex.js").read_text()
+    entries = json.loads(script.removeprefix("Search.setIndex(").removesuffix(")"))["indexentries"]
+
+    assert len(names) > 100
+    for name in names:
+        ((_page, anchor, is_main),) = entries[name]
+        assert is_main
+        assert html.count(f'id="{anchor}"') == 1
+
+
+@pytest.mark.service("chromium")
+@pytest.mark.parametrize(
+    ("query", "address"),
+    [
+        ("change-in-place-not-stored", "warnings.html#warning-change-in-place-not-stored"),
+        ("outbox.poll-interval", "configuration.html#setting-outbox-poll-interval"),
+        ("OUTBOX_POLL_INTERVAL", "configuration.html#setting-outbox-poll-interval"),
+    ],
+)
+def test_a_search_for_a_code_or_a_setting_finds_its_row_first(page, site, query, address):
+    assert search(page, site, query)[0] == f"reference/{address}"
+
+
+@pytest.mark.service("chromium")
+def test_a_search_for_a_subject_finds_its_guide_first_and_no_design_record(page, site):
+    results = search(page, site, "rabbitmq")
+
+    assert results[0] == "rabbitmq.html"
+    assert [address for address in results if address.startswith("adr/")] == []
+
+
+@pytest.mark.service("chromium")
+def test_the_copy_button_omits_prompts_and_output(page, site):
+    page.goto((site / "index.html").as_uri())
+
+    page.locator("button.copybtn").click()
+
+    expect(page.locator("button.copybtn.success")).to_be_attached(timeout=TIMEOUT_MS)
+    assert page.evaluate("navigator.clipboard.readText()") == "pip install \\\n    shop\nshop"
