@@ -56,7 +56,7 @@ OverriddenMethod = Literal["begin", "commit", "rollback", "close", "connection",
 
 # The attributes in which the library puts a subclass of the class that it finds there.
 _ClassAttribute = Literal[
-    "__class__",  # of a session on an engine with an outbox
+    "__class__",  # of a session on an engine with an outbox, and of a conflict in its flush
     "class_",  # of a sessionmaker
     "sync_session_class",  # of the application's subclass of AsyncSession
     "execution_ctx_cls",  # of a SQLite dialect

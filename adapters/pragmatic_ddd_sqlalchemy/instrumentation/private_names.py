@@ -95,7 +95,7 @@ PRIVATE_NAMES = (
     # If zope.sqlalchemy is imported, the library reads the before_commit listeners to find the
     # session's transaction manager.
     "Session.dispatch",
-    # They delay a fork, discard connections after a timeout, and give the pool's limit.
+    # They delay a fork, watch a connect, discard connections after a timeout, and give the limit.
     "Pool._invoke_creator",
     "Pool._return_conn",
     "Pool._invalidate",

@@ -15,6 +15,7 @@ from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.domain.pending import note_accounted_for
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.errors import is_stale_write
+from pragmatic_ddd_sqlalchemy.instrumentation.methods import use_subclass
 from pragmatic_ddd_sqlalchemy.session.in_place.mutations import merging_changes
 from pragmatic_ddd_sqlalchemy.session.in_place.snapshots import may_have_changed_in_place
 from pragmatic_ddd_sqlalchemy.session.lost_events import unstored
@@ -57,7 +58,7 @@ class OutboxSession(TrackedSession):
         except DBAPIError as error:
             # The error keeps its attributes and traceback, and every class that it had.
             if is_stale_write(error) and issubclass(StaleWriteError, type(error)):
-                error.__class__ = StaleWriteError
+                use_subclass(error, "__class__", StaleWriteError)
             raise
 
     def _flush_tracked(self, objects: Sequence[Any] | None) -> None:
