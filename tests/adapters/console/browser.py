@@ -1,4 +1,4 @@
-"""Chromium, and the consoles for it to open."""
+"""The consoles that the browser tests open."""
 
 import contextlib
 import signal
@@ -8,28 +8,9 @@ import sys
 import threading
 
 import uvicorn
-from playwright.sync_api import sync_playwright
 
 from pragmatic_ddd_console import Console
-from tests.support import servers
 from tests.support.script import ROOT, child_environment
-
-_FLAGS = [
-    "--disable-background-networking",
-    "--disable-component-update",
-    "--disable-gpu",
-    "--disable-quic",
-    "--disable-sync",
-    "--no-first-run",
-]
-
-
-@contextlib.contextmanager
-def chromium():
-    with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=servers.chromium(), args=_FLAGS)
-        with contextlib.closing(browser):
-            yield browser
 
 
 @contextlib.contextmanager

@@ -7,7 +7,8 @@ import re
 import subprocess
 import xml.etree.ElementTree as ET
 
-from tests.adapters.console.browser import chromium, demo
+from tests.adapters.console.browser import demo
+from tests.support.chromium import chromium
 from tests.support.script import ROOT
 
 _WIDTH, _HEIGHT = 1280, 1160

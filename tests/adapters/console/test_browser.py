@@ -8,8 +8,9 @@ import pytest
 from playwright.sync_api import expect
 
 from pragmatic_ddd_sqlalchemy import create_sqlite_engine
-from tests.adapters.console.browser import chromium, demo, served
+from tests.adapters.console.browser import demo, served
 from tests.adapters.sqlalchemy.operations.jobs.receipts import Receipts, SendReceipt
+from tests.support.chromium import chromium
 from tests.support.durable.service import PATIENCE, Base
 
 pytestmark = pytest.mark.service("chromium")
