@@ -13,7 +13,7 @@ import attrs
 from pragmatic_ddd.application.integration_event import IntegrationEvent
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.domain.callables import check_synchronous
-from pragmatic_ddd.domain.events import is_unnamed_base, with_named_subclasses
+from pragmatic_ddd.domain.events import declared_upcasters, is_unnamed_base, with_named_subclasses
 from pragmatic_ddd.errors import EventSerializationError, EventTypeError, UnknownEventTypeError
 from pragmatic_ddd_orjson.converter import ValueCodecs
 from pragmatic_ddd_orjson.hooks import ConversionError
@@ -94,7 +94,7 @@ class EventTypeRegistry:
                 added[name] = event_type
         self._types |= added
         for event_type in added.values():
-            for version, upcaster in event_type.event_upcasters.items():
+            for version, upcaster in declared_upcasters(event_type).items():
                 self._upcasters[event_type, version] = upcaster
 
     def register_upcaster(

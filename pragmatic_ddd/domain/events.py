@@ -158,7 +158,7 @@ class DomainEvent(_EventBase):
     event_type: ClassVar[str] = ""
     event_version: ClassVar[int] = 1
     event_aliases: ClassVar[tuple[str, ...]] = ()
-    event_upcasters: ClassVar[_Upcasters] = {}
+    _event_upcasters: ClassVar[_Upcasters] = {}
 
     if not MYPY:
         aggregate_id: str = attrs.field(converter=_id_as_text, validator=_is_aggregate_id)
@@ -185,7 +185,7 @@ class DomainEvent(_EventBase):
         cls.event_type = "" if name is None else checked_name(name, owner)
         cls.event_version = int(version)  # an enum member would be sent by name
         cls.event_aliases = tuple(checked_name(alias, owner) for alias in aliases)
-        cls.event_upcasters = dict(upcasters or {})
+        cls._event_upcasters = dict(upcasters or {})
         _warn_of_redeclared_fields(cls)
 
     def __attrs_pre_init__(self, *_: object, **__: object) -> None:
@@ -208,6 +208,11 @@ class DomainEvent(_EventBase):
         caused = object.__new__(type(self))
         caused.__dict__.update(self.__dict__, operation_code=operation_code)
         return caused
+
+
+def declared_upcasters(event_class: type[DomainEvent]) -> _Upcasters:
+    """Return the upcasters in the class statement, by the version that each one reads."""
+    return event_class._event_upcasters  # noqa: SLF001  # of this module
 
 
 def with_named_subclasses(listed: Iterable[type[DomainEvent]]) -> list[type[DomainEvent]]:
