@@ -176,9 +176,16 @@ def _clock_set_back(subscribers: Sequence[SubscriberStatus]) -> Iterator[StatusP
 
 def _falling_behind(subscribers: Sequence[SubscriberStatus]) -> Iterator[StatusProblem]:
     behind = [status for status in subscribers if status.is_falling_behind]
-    busy = [status for status in behind if not status.has_rate_limit]
+    unlimited = [status for status in behind if not status.has_rate_limit]
+    slow = [status for status in unlimited if status.activity == "slow"]
+    busy = [status for status in unlimited if status.activity != "slow"]
     throttled = [status for status in behind if status.has_rate_limit]
+    slow_advice = (
+        "A call is slow. If it hangs, skip its event and set `timeout`. "
+        "Otherwise, raise `concurrency`."
+    )
     for affected, advice in (
+        (slow, slow_advice),
         (busy, "Raise `concurrency` or `batch_size`, or run more workers."),
         (throttled, "Raise `rate_limit`, or `concurrency` if the calls stay below that limit."),
     ):

@@ -80,6 +80,7 @@ def subscriber_json(status: SubscriberStatus) -> dict[str, object]:
         has_worker: Whether a process has served it in the last 30 seconds, or holds a valid lease.
             A new subscription counts as served when it is registered.
         stalled: Whether its workers run, but have finished none of its due work for five minutes.
+            A call that has been running for all that time is not a stall.
         falling_behind: Whether it works, but a due event has waited for five minutes.
         suspects: The ids of its events that are suspected of crashing a worker.
         consecutive_failures: With ``latest_only``, its failures in a row; otherwise 0.

@@ -209,6 +209,20 @@ def test_a_long_call_counts_only_if_other_aggregates_wait(shop):
     assert is_behind(shop)
 
 
+def test_the_warning_names_a_slow_call_as_the_cause(shop, cli):
+    shop.store.store(events("a1"))
+    claim(shop.store)
+    long_ago = dt.datetime.now(dt.UTC) - HOUR
+    change(shop.engine, TABLES.queues, claim_token=new_claim_token(long_ago))
+    shop.store.store(events("b1"))
+    age_unfinished(shop.engine)
+
+    result = cli("status --check --database", shop.url)
+
+    assert f"{WARNING} A call is slow. If it hangs, skip its event and set `timeout`." in result.out
+    assert result.code == 0, "a long call is valid, and looks the same"
+
+
 @pytest.mark.parametrize(
     ("interrupt", "code"),
     [
