@@ -50,8 +50,12 @@ class OneLineFormatter(logging.Formatter):
     default_msec_format = "%s.%03dZ"
 
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802
-        """Return the message with its line breaks escaped."""
-        return super().formatMessage(record).replace("\r", "\\r").replace("\n", "\\n")
+        """Return the message with its line breaks escaped, and with a warning's code."""
+        line = super().formatMessage(record)
+        code = getattr(record, "pragmatic_ddd_code", None)
+        if code is not None:
+            line = f"{line} [{code}]"
+        return line.replace("\r", "\\r").replace("\n", "\\n")
 
     def formatException(self, ei: _ExcInfo) -> str:  # noqa: N802
         """Return the traceback, indented."""

@@ -10,6 +10,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy import orm
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.outbox.relay.service import RelayService
 from pragmatic_ddd_app import Application, Retry, RetryLater
 from pragmatic_ddd_app.runtime.start_log import log_start
@@ -62,6 +63,21 @@ def test_an_explicit_level_applies_although_logging_is_configured(level, is_logg
     for name in ("pragmatic_ddd.application.durable.call_log", "pragmatic_ddd_kafka.consumer"):
         assert logging.getLogger(name).isEnabledFor(logging.INFO) is is_logged
     assert not logging.getLogger("shop").isEnabledFor(logging.INFO)
+
+
+def test_the_commands_log_shows_the_code_of_a_warning(capsys, monkeypatch):
+    logger = logging.getLogger("pragmatic_ddd.example")
+    with monkeypatch.context() as patch:
+        patch.setattr(logging.root, "handlers", [])  # as in a process without pytest
+        patch.setattr(logging.root, "level", logging.root.level)
+        set_up_logging()
+
+        MisuseLog(logger.name).once("rounded-number").warn("%s was rounded", "a total")
+        logger.warning("the database is unavailable")
+
+    misuse, outage = capsys.readouterr().err.splitlines()
+    assert misuse.endswith(": a total was rounded [rounded-number]")
+    assert outage.endswith(": the database is unavailable")
 
 
 def test_a_worker_logs_its_set_up_and_each_call_at_info(new_engine, caplog):
