@@ -4,6 +4,7 @@ import contextlib
 import functools
 import gc
 import importlib.metadata
+import logging
 import os
 import re
 import signal
@@ -47,6 +48,19 @@ pytest.register_assert_rewrite("pragmatic_ddd.testing", "tests.broker_suites.for
 # By default, Hypothesis fails a test if one example takes 200 ms, as it may on a loaded machine.
 settings.register_profile("untimed", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("untimed")
+
+
+def _is_not_from_cancelled_connect(record: logging.LogRecord) -> bool:
+    """asyncpg abandons a failed future if a connect is cancelled just as its socket opens.
+
+    asyncio logs that when the future is freed, which can be in any later test.
+    """
+    error = record.exc_info[1] if record.exc_info else None
+    is_abandoned = record.getMessage().startswith("Future exception was never retrieved")
+    return not (is_abandoned and str(error) == "unexpected connection_lost() call")
+
+
+logging.getLogger("asyncio").addFilter(_is_not_from_cancelled_connect)
 
 
 def pytest_configure(config: pytest.Config) -> None:
