@@ -8,6 +8,10 @@ import nox
 PROJECT = nox.project.load_toml("pyproject.toml")
 PYTHONS = ["3.11", "3.12", "3.13", "3.14"]
 PYTHONS_FOR_MINIMUM = ["3.11", "3.12", "3.13"]
+# The Makefile locks the same extras for .venv-grpc.
+GRPC_EXTRAS = (
+    "app,mysql,orjson,postgresql,punq,rocketmq-compression,rocketmq-grpc,sqlalchemy,testing"
+)
 
 nox.options.default_venv_backend = "venv"
 nox.options.error_on_missing_interpreters = False
@@ -41,5 +45,5 @@ def latest_sqlalchemy_2_0(session: nox.Session) -> None:
 def latest_grpc(session: nox.Session) -> None:
     """Run the RocketMQ gRPC tests, which need a separate environment."""
     requirements = nox.project.dependency_groups(PROJECT, "test")
-    session.install(*requirements, "--editable", ".[orjson,rocketmq-grpc,testing]")
+    session.install(*requirements, "--editable", f".[{GRPC_EXTRAS}]")
     session.run("pytest", "tests/adapters/rocketmq_grpc", *session.posargs)
