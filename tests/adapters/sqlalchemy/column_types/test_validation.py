@@ -544,7 +544,8 @@ def test_each_database_gets_a_lossless_column_type(name: str, expected: list[str
 def test_statements_with_equal_types_share_their_cache(name: str) -> None:
     first, other = (sa.select(sa.column("held", _ALL[name]())) for _ in range(2))
 
-    assert first._generate_cache_key() == other._generate_cache_key() != None  # noqa: E711
+    assert first._generate_cache_key() is not None
+    assert first._generate_cache_key() == other._generate_cache_key()
 
 
 def test_a_statement_with_a_value_object_is_cached() -> None:

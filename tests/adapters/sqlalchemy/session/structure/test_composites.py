@@ -28,11 +28,12 @@ _FORMS = [
     (orm.Mapped[Address | None], [Address], {}),
     (orm.Mapped[typing.Optional[Address]], [Address], {}),  # noqa: UP045
     ("orm.Mapped[Address | None]", [Address], {}),
-    (orm.Mapped[Address | None], [], {}),
     (orm.Mapped[Address | None], [address_or_none], {}),
     (orm.Mapped[Address], [Address], {}),
 ]
 if hasattr(orm.composite(), "return_none_on"):
+    # SQLAlchemy 2.0 cannot load this form, because it calls the union instead of the class.
+    _FORMS.append((orm.Mapped[Address | None], [], {}))
     _FORMS.append((orm.Mapped[Address | None], [Address], {"return_none_on": lambda *_: True}))
 
 
