@@ -60,12 +60,12 @@ class MysqlParser:
                 yield packet.removeprefix(_MYSQL_QUERY)
 
 
-@attrs.define(eq=False, kw_only=True)
+@attrs.define(eq=False)
 class CountingProxy(TcpGate):
     """Counts round trips, and statements other than BEGIN, COMMIT and ROLLBACK."""
 
-    new_parser: Callable[[], PostgresqlParser | MysqlParser]
-    delay_seconds: float = 0.0
+    new_parser: Callable[[], PostgresqlParser | MysqlParser] = attrs.field(kw_only=True)
+    delay_seconds: float = attrs.field(default=0.0, kw_only=True)
     _statements: int = attrs.field(default=0, init=False)
     _round_trips: int = attrs.field(default=0, init=False)
 

@@ -57,7 +57,7 @@ def _allow_slow_polls(monkeypatch):
 
 
 @pytest.fixture
-def app(app):
+def app(app, database):  # pytest 8 can parametrize only what the overriding fixture names
     yield app
     app.shutdown()
     app.store.close()

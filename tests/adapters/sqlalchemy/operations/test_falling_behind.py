@@ -44,7 +44,7 @@ def is_behind(shop, name="ship"):
 
 
 @pytest.fixture
-def shop(shop):
+def shop(shop, database):  # pytest 8 can parametrize only what the overriding fixture names
     """A shop whose subscriber has just succeeded."""
     shop.store.store(events("z1"))
     finish(shop.store, claim(shop.store))
