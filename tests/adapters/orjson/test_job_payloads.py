@@ -11,13 +11,11 @@ from pragmatic_ddd.errors import EventDeserializationError, EventSerializationEr
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 
 NAIVE = dt.datetime.fromisoformat("2030-01-02T03:04:05.000006")
-# The serializer rejects aliases before pydantic 2.11.
-_ALIAS = "postCode" if tuple(map(int, pydantic.VERSION.split(".")[:2])) >= (2, 11) else None
 
 
 class Address(pydantic.BaseModel, frozen=True):
     city: str | None = None
-    post_code: str | None = pydantic.Field(default=None, alias=_ALIAS)
+    post_code: str | None = pydantic.Field(default=None, alias="postCode")
 
 
 class Changes(pydantic.BaseModel):
@@ -53,7 +51,7 @@ def read(payload, event_class=Update):
         {"title": None},
         {"opens_at": NAIVE},
         {"opens_at": NAIVE.replace(tzinfo=dt.UTC)},
-        {"addresses": [{_ALIAS or "post_code": "LS1"}, {"city": None}, "unknown"]},
+        {"addresses": [{"postCode": "LS1"}, {"city": None}, "unknown"]},
     ],
 )
 def test_a_job_keeps_unset_fields_and_naive_datetimes(given):

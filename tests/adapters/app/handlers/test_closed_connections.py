@@ -120,6 +120,8 @@ def test_an_async_handler_runs_once(database):
     name = database.dialect.name
     url = database.url.set(drivername=f"{name}+{ASYNC_DRIVERS[name]}")
     engine = create_async_engine(url, **ONE_CONNECTION)
+    if name == "postgresql" and not hasattr(engine.dialect.loaded_dbapi, "InternalClientError"):
+        pytest.skip("this SQLAlchemy does not recognize the disconnect, so the handler is retried")
     app = an_app(engine)
     calls = []
 

@@ -216,7 +216,8 @@ def run_sync(url, observer):
 
 
 async def run_async(url, observer):
-    engine = create_async_engine(url, **POOL)
+    # Before SQLAlchemy 2.0.38, aiosqlite has no pool by default.
+    engine = create_async_engine(url, poolclass=sa.AsyncAdaptedQueuePool, **POOL)
     app = new_application(engine)
     Base.metadata.create_all(observer)
     try:
