@@ -115,7 +115,8 @@ def observer(driver, tmp_path):
 
 @pytest.fixture
 def engine(driver, observer):
-    return create_async_engine(observer.url.set(drivername=driver))
+    url = observer.url.set(drivername=driver)
+    return create_async_engine(url, poolclass=sa.AsyncAdaptedQueuePool)
 
 
 def run(app, main):

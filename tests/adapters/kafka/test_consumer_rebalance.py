@@ -7,7 +7,6 @@ import threading
 import time
 from collections import deque
 
-import confluent_kafka
 import pytest
 
 from tests.adapters.kafka.stage import Stage
@@ -19,10 +18,6 @@ pytestmark = pytest.mark.service("kafka")
 SECOND = dt.timedelta(seconds=1)
 
 
-@pytest.mark.skipif(
-    confluent_kafka.libversion()[1] < 0x020A0000,
-    reason="before librdkafka 2.10, a commit during a rebalance can lose the assignment",
-)
 def test_clean_rebalances_repeat_nothing_and_log_no_warning(
     stage: Stage, caplog: pytest.LogCaptureFixture
 ) -> None:

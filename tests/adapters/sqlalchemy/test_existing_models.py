@@ -9,6 +9,7 @@ import uuid
 from typing import ClassVar
 
 import attrs
+import pydantic
 import pytest
 import sqlalchemy as sa
 import sqlmodel
@@ -253,11 +254,23 @@ def test_a_copy_has_its_own_pending_events(model, duplicate):
     assert not has_collected(duplicate(duplicated))
 
 
+def deepcopy_keeps_cycles():
+    class Node(pydantic.BaseModel):
+        others: list[object] = []
+
+    node = Node()
+    node.others.append(node)
+    copied = copy.deepcopy(node)
+    return copied.others[0] is copied
+
+
 @pytest.mark.parametrize(
     ("duplicate", "is_deferred"),
     [(unpickled, False), (copy.deepcopy, False), (copy.deepcopy, True)],
 )
 def test_a_copy_of_a_stored_copy_has_no_events(model, sessions, duplicate, is_deferred):
+    if model is Model and duplicate is copy.deepcopy and not deepcopy_keeps_cycles():
+        pytest.skip("this pydantic cannot copy a mapped object, which refers to itself")
     aggregate = model(id=1, name="")
     if is_deferred:
         aggregate.collect_event_later(lambda: Renamed(aggregate_id=1))

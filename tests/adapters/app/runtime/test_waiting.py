@@ -123,7 +123,8 @@ def test_a_process_that_does_not_consume_reads_its_writes(app, database, new_eng
     indirect=["database"],
 )
 def test_many_coroutines_share_one_query_and_survive_a_cancellation(database, driver, monkeypatch):
-    app = an_app(create_async_engine(database.url.set(drivername=driver), pool_size=2))
+    url = database.url.set(drivername=driver)
+    app = an_app(create_async_engine(url, poolclass=sa.AsyncAdaptedQueuePool, pool_size=2))
     all_are_polled = threading.Event()
     handled = EventProgress.handled
 

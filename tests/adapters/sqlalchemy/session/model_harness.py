@@ -19,6 +19,7 @@ ENGINE, CONNECTION = "engine", "connection"
 JOINED = ["conditional_savepoint", "rollback_only", "create_savepoint", "nested"]
 WITHOUT_SAVEPOINT = ["conditional_savepoint", "rollback_only"]
 OWN_SAVEPOINT = ["create_savepoint", "nested"]
+MADE_HERE = "made here"
 
 Loose = dict[str, tuple[Tally, Member]]
 
@@ -124,7 +125,8 @@ class SessionGround(RuleBasedStateMachine):
     def _keep_new(self, members: dict[str, Member]) -> None:
         for id_, member in members.items():
             new = self.held.pop(id_, None)
-            if new is not None:
+            # A rollback only expires an object that was loaded from the inserted row.
+            if new is not None and MADE_HERE in sa.inspect(new).info:
                 assert new.is_new
                 assert _whats(new) == member.events
                 if {"count", "silent", "marks"} <= new.__dict__.keys():
