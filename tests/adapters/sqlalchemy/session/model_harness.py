@@ -19,7 +19,6 @@ ENGINE, CONNECTION = "engine", "connection"
 JOINED = ["conditional_savepoint", "rollback_only", "create_savepoint", "nested"]
 WITHOUT_SAVEPOINT = ["conditional_savepoint", "rollback_only"]
 OWN_SAVEPOINT = ["create_savepoint", "nested"]
-MADE_HERE = "made here"
 
 Loose = dict[str, tuple[Tally, Member]]
 
@@ -125,11 +124,12 @@ class SessionGround(RuleBasedStateMachine):
     def _keep_new(self, members: dict[str, Member]) -> None:
         for id_, member in members.items():
             new = self.held.pop(id_, None)
-            # A rollback only expires an object that was loaded from the inserted row.
-            if new is not None and MADE_HERE in sa.inspect(new).info:
+            if new is not None:
                 assert new.is_new
                 assert _whats(new) == member.events
-                if {"count", "silent", "marks"} <= new.__dict__.keys():
+                is_loaded = {"count", "silent", "marks"} <= new.__dict__.keys()
+                # SQLAlchemy only expires a child that was loaded again from its inserted row.
+                if is_loaded and all(sa.inspect(mark).transient for mark in new.marks):
                     self.new[id_] = new, member
 
     def _close(self) -> None:

@@ -8,6 +8,7 @@ A savepoint copies this state, and its rollback restores the copy.
 """
 
 import copy
+import itertools
 from collections import Counter as Multiset
 
 import attrs
@@ -41,6 +42,7 @@ class Member:
         is_new: Whether it has no row.
         is_made: Whether it was created in this transaction, rather than loaded.
         left: The events that stayed in the session when it was expunged.
+        instance: Distinguishes it from an object that is loaded from its row after an expunge.
     """
 
     values: Values
@@ -52,6 +54,7 @@ class Member:
     is_new: bool = False
     is_made: bool = False
     left: list[Place] = attrs.field(factory=list)
+    instance: int = attrs.field(factory=itertools.count().__next__)
 
     @property
     def is_dirty(self) -> bool:
@@ -219,8 +222,10 @@ class Transaction:
         """Restore the copy. Return the new aggregates, which keep their state and events."""
         undone, self.view = self.view, self.saved.pop()
         new = _made(undone, before=self.view.rows)
-        for id_ in [id_ for id_ in self.view.members if id_ not in undone.members]:
-            self.view.expunge(id_)
+        remaining = {member.instance for member in undone.members.values()}
+        for id_, member in list(self.view.members.items()):
+            if member.instance not in remaining:
+                self.view.expunge(id_)
         return new
 
     def new(self) -> dict[str, Member]:

@@ -13,7 +13,6 @@ from tests.adapters.sqlalchemy.session.model_harness import (
     CONNECTION,
     ENGINE,
     JOINED,
-    MADE_HERE,
     OWN_SAVEPOINT,
     SessionGround,
 )
@@ -117,7 +116,6 @@ class SessionStory(SessionGround):
         id_ = f"t{self.count}"
         self.count += 1
         new = self.held[id_] = Tally.opened(id_)
-        sa.inspect(new).info[MADE_HERE] = True
         member = Member(Values(), is_new=True, is_made=True)
         what = self._next_event()
         new.act(kind, what)

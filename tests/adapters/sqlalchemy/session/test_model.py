@@ -50,6 +50,28 @@ def tell_stories(
     return committed
 
 
+@pytest.mark.parametrize("is_whole_transaction", [False, True])
+def test_a_rollback_after_an_expunged_new_aggregate_was_loaded_again(
+    tmp_path, is_whole_transaction
+):
+    with sqlite_shop(tmp_path) as shop:
+        story = SessionStory(shop, shop.engine)
+        story.open_with_aggregates(autoflush=False)
+        story.add("change")
+        story.begin_nested()
+        story.expunge(3, "change", flushes=False)
+        story.act([(3, "change")])
+        if is_whole_transaction:
+            story.give_up("roll back")
+        else:
+            story.roll_back_savepoint(0)
+        story.aggregates_have_the_events_of_the_model()
+        story.commit(expires=True)
+        story.teardown()
+
+    assert ("t3" in story.database.rows) is not is_whole_transaction
+
+
 @pytest.mark.timeout(600)
 @pytest.mark.extended
 def test_random_session_operations_match_the_model_on_sqlite(
