@@ -120,11 +120,6 @@ def an_open_model_with_a_note():
     return model
 
 
-needs_new_pydantic = pytest.mark.skipif(
-    tuple(map(int, pydantic.VERSION.split(".")[:2])) < (2, 11), reason="needs pydantic 2.11"
-)
-
-
 @pytest.mark.parametrize(
     ("annotation", "value", "raw"),
     [
@@ -157,12 +152,8 @@ needs_new_pydantic = pytest.mark.skipif(
             Link(url=NOON),
             {"url": {"_type": "datetime", "_value": NOON.isoformat()}, "skus": []},
         ),
-        pytest.param(
-            Site, Site(url="https://a.test"), {"url": "https://a.test/"}, marks=needs_new_pydantic
-        ),
-        pytest.param(
-            Aliased, Aliased(second=1, third=2), {"first": 1, "second": 2}, marks=needs_new_pydantic
-        ),
+        (Site, Site(url="https://a.test"), {"url": "https://a.test/"}),
+        (Aliased, Aliased(second=1, third=2), {"first": 1, "second": 2}),
     ],
 )
 def test_a_value_round_trips_in_the_format_of_a_dataclass(annotation, value, raw):

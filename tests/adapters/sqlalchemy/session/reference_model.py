@@ -42,7 +42,7 @@ class Member:
         is_new: Whether it has no row.
         is_made: Whether it was created in this transaction, rather than loaded.
         left: The events that stayed in the session when it was expunged.
-        instance: Distinguishes it from an object that is loaded from its row after an expunge.
+        object_number: Differs for each Python object, even if two have the same row.
     """
 
     values: Values
@@ -54,7 +54,7 @@ class Member:
     is_new: bool = False
     is_made: bool = False
     left: list[Place] = attrs.field(factory=list)
-    instance: int = attrs.field(factory=itertools.count().__next__)
+    object_number: int = attrs.field(factory=itertools.count().__next__)
 
     @property
     def is_dirty(self) -> bool:
@@ -222,9 +222,9 @@ class Transaction:
         """Restore the copy. Return the new aggregates, which keep their state and events."""
         undone, self.view = self.view, self.saved.pop()
         new = _made(undone, before=self.view.rows)
-        remaining = {member.instance for member in undone.members.values()}
+        remaining = {member.object_number for member in undone.members.values()}
         for id_, member in list(self.view.members.items()):
-            if member.instance not in remaining:
+            if member.object_number not in remaining:
                 self.view.expunge(id_)
         return new
 

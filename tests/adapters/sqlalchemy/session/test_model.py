@@ -14,6 +14,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis.stateful import run_state_machine_as_test
 
 from tests.adapters.sqlalchemy.session.state_machine import SessionStory
+from tests.adapters.sqlalchemy.session.tally import tally_table
 from tests.support.sqlalchemy.shop import Shop, shop_on, sqlite_shop
 
 
@@ -68,8 +69,11 @@ def test_a_rollback_after_an_expunged_new_aggregate_was_loaded_again(
         story.aggregates_have_the_events_of_the_model()
         story.commit(expires=True)
         story.teardown()
+        with shop.engine.connect() as connection:
+            query = sa.select(tally_table.c["count"]).where(tally_table.c.id == "t3")
+            stored_counts = connection.scalars(query).all()
 
-    assert ("t3" in story.database.rows) is not is_whole_transaction
+    assert stored_counts == ([] if is_whole_transaction else [1])
 
 
 @pytest.mark.timeout(600)
