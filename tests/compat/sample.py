@@ -14,7 +14,18 @@ from pragmatic_ddd.application.outbox import EventEncoding
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 
 RELEASED = Path(__file__).parent / "released"
-RELEASES = ("0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0")
+RELEASES = (
+    "0.1.0",
+    "0.2.0",
+    "0.3.0",
+    "0.4.0",
+    "0.5.0",
+    "0.6.0",
+    "0.7.0",
+    "0.8.0",
+    "0.9.0",
+    "1.0.0rc1",
+)
 HEADERS = {
     "correlation-id": "checkout-7",
     "causation-id": "command-3",

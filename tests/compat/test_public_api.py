@@ -35,6 +35,7 @@ def test_released_names_and_signatures_still_work(release):
         "0.7.0": 25,
         "0.8.0": 5,
         "0.9.0": 25,
+        "1.0.0rc1": 1,
     }
     assert len(blocks) > minimum_blocks[release]
     assert problems == _CHANGED_BY_A_LATER_RELEASE.get(release, [])
