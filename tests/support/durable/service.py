@@ -10,6 +10,7 @@ from pragmatic_ddd import DomainEvent
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_sqlalchemy import durable_tables
 from tests.support.databases import EVERY_DATABASE
+from tests.support.durable.sqlite_clock import wait_for_next_millisecond
 
 GROUP = "shop"
 PLAIN_GROUP = "outbox_message"  # without a broker, the plain constructor uses its outbox's name
@@ -93,6 +94,8 @@ def states(engine, where="1 = 1"):
 def change(engine, table, *where, **values):
     with engine.begin() as connection:
         connection.execute(sa.update(table).where(*where).values(values))
+    if engine.dialect.name == "sqlite":  # the values often come from Python's more precise clock
+        wait_for_next_millisecond()
 
 
 def pass_time(engine):

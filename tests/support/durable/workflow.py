@@ -20,6 +20,7 @@ from tests.support.durable.service import (
     rows,
     timer_rows,
 )
+from tests.support.durable.sqlite_clock import wait_for_next_millisecond
 
 
 class Parcel(Base, Versioned, AggregateRoot, name="durable.parcel"):
@@ -102,6 +103,7 @@ def send(app, kind, label, key="k", source="a"):
 
 def idle(app):
     assert app.wait_until_idle(PATIENCE)
+    wait_for_next_millisecond()
 
 
 def logs(engine):

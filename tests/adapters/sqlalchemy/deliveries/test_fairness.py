@@ -22,6 +22,7 @@ from tests.support.durable.service import (
     on_servers,
     rows,
 )
+from tests.support.durable.sqlite_clock import wait_for_next_millisecond
 from tests.support.durable.store_steps import (
     MAIL,
     SHIP,
@@ -56,7 +57,7 @@ def numbered(tenant, count, start=1):
 
 
 def add(store, labels, **fields):
-    """Store events, by default each for an aggregate of its own."""
+    """Store events, by default each for an aggregate of its own. The next call's are newer."""
     store.store(
         [
             event
@@ -66,6 +67,7 @@ def add(store, labels, **fields):
             )
         ]
     )
+    wait_for_next_millisecond()
 
 
 def fair_request(*, latest_only=(), **options):

@@ -21,6 +21,7 @@ from tests.support.durable.service import (
     rows,
     states,
 )
+from tests.support.durable.sqlite_clock import wait_for_next_millisecond
 from tests.support.durable.store_steps import claim, drain, events, finish, labels
 from tests.support.waiting import eventually
 
@@ -35,6 +36,13 @@ def store(new_store, engine):
 @pytest.fixture
 def repair(transactions):
     return OrphanRepair(transactions, TABLES, "shop")
+
+
+def store_at_different_times(store, batches):
+    """A page includes all deliveries that have the time of its last one."""
+    for batch in batches:
+        store.store(events(batch))
+        wait_for_next_millisecond()
 
 
 def delete_queues(database):
@@ -97,8 +105,7 @@ def test_doctor_reports_them_until_they_are_requeued(store, repair, database):
 
 def test_doctor_checks_only_the_oldest_part_of_a_large_backlog(store, database, monkeypatch):
     monkeypatch.setattr(orphans, "_PAGE_SIZE", 1)
-    for batch in ("a1", "b1", "c1", "d1", "e1"):
-        store.store(events(batch))
+    store_at_different_times(store, ["a1", "b1", "c1", "d1", "e1"])
     change(database, TABLES.deliveries, TABLES.deliveries.c.message_id == "e1", status="FAILED")
     delete_queues(database)
 
@@ -178,8 +185,7 @@ def test_the_scan_covers_every_page_and_changes_no_other_queue(
 ):
     monkeypatch.setattr(orphans, "_PAGE_SIZE", 1)
     monkeypatch.setattr(orphans, "_STEP_SECONDS", 0)
-    for batch in ("a1", "b1 c1 d1", "e1", "f1"):
-        store.store(events(batch))
+    store_at_different_times(store, ["a1", "b1 c1 d1", "e1", "f1"])
     delete_queues(database)
     store.store(events("z1 z2"))
     intact = "SELECT * FROM durable_queue WHERE tail = 2"
@@ -196,8 +202,7 @@ def long_backlog(store, monkeypatch):
     """Store ten deliveries at different times. A page and a sample each hold two of them."""
     monkeypatch.setattr(orphans, "_PAGE_SIZE", 1)
     monkeypatch.setattr(orphans, "_MOVING_SAMPLE_SIZE", 1)
-    for aggregate in "abcdefghij":
-        store.store(events(f"{aggregate}1"))
+    store_at_different_times(store, [f"{aggregate}1" for aggregate in "abcdefghij"])
 
 
 def make_orphans(database, aggregates):
