@@ -10,6 +10,7 @@ import attrs
 import sqlalchemy as sa
 
 from tests.benchmarks.measurement import percentile
+from tests.benchmarks.table_statistics import analyze
 from tests.benchmarks.verification import Step, check_delivered
 from tests.benchmarks.whole_path.services import Effect, Service
 from tests.benchmarks.whole_path.worker import LocalWorker, SeparateWorker
@@ -85,9 +86,11 @@ class Phases:
         with self._costs("write", count):
             for _ in range(count):
                 self._commit()
+        analyze(self._service.setup.url)
         with self._costs("drain", count):
             self._worker.start()
             self._wait_for_handlers()
+        analyze(self._service.setup.url)  # so that the later phases are not planned for a backlog
         # Some workers finish their start in the background, so the clock waits for an effect.
         commit_times = [effect.committed_at for effect in self._worker.handled()]
         first_commit = min(commit_times)
