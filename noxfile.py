@@ -19,7 +19,7 @@ nox.options.error_on_missing_interpreters = False
 
 @nox.session(python=PYTHONS_FOR_MINIMUM)
 def minimum(session: nox.Session) -> None:
-    """Run the tests with the oldest packages that pyproject.toml accepts."""
+    """Run the tests with the oldest packages that both the extras and the test groups accept."""
     session.install("--no-deps", "--require-hashes", "-r", "requirements/minimum.txt")
     session.install("--no-deps", "--no-build-isolation", "--editable", ".")
     session.run("pytest", *session.posargs)
