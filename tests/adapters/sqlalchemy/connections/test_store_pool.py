@@ -176,8 +176,8 @@ def test_losing_all_connections_fails_only_one_call(make_pool, driver, server):
     pool.run(session_id)
     lost = burst(pool)
     for session in lost:
-        server.execute(sa.select(sa.func.pg_terminate_backend(session)))
-    wait_until_closed(server, lost)
+        # Wait for the process, because it leaves pg_stat_activity before its socket closes.
+        assert server.scalar(sa.select(sa.func.pg_terminate_backend(session, 20_000)))
 
     with pytest.raises(sa.exc.DBAPIError):
         pool.run(session_id)
