@@ -9,7 +9,7 @@ import sqlalchemy as sa
 _USED_TABLES = "SELECT relid::regclass FROM pg_stat_user_tables WHERE pg_relation_size(relid) > 0"
 
 
-def analyze(url: str | sa.URL) -> None:
+def analyze_used_tables(url: str | sa.URL) -> None:
     """Analyze the tables that have had rows. Do nothing unless the database is PostgreSQL."""
     url = sa.make_url(url)
     if url.get_backend_name() != "postgresql":

@@ -9,9 +9,8 @@ from contextlib import ExitStack
 from tests.benchmarks.jobs import usage
 from tests.benchmarks.jobs.contender import ORDINARY, URGENT, Handlers
 from tests.benchmarks.jobs.deployment import Entry, deployed
-from tests.benchmarks.jobs.storage import Storage
 from tests.benchmarks.measurement import rotating_rounds
-from tests.benchmarks.table_statistics import analyze
+from tests.benchmarks.table_statistics import analyze_used_tables
 
 Readings = dict[str, float]
 Rounds = dict[str, list[Readings]]  # by contender
@@ -61,7 +60,10 @@ def _drain(entry: Entry, handlers: Handlers, jobs: int) -> Readings:
         cpu_before = deployment.cpu_seconds()
         for first in numbers[::_JOBS_PER_COMMIT]:
             deployment.enqueue(numbers[first : first + _JOBS_PER_COMMIT])
-        cpu_before["server"] += _cpu_seconds_to_analyze(deployment.storage)
+        # A real server analyzes too seldom for that to count toward each job's CPU time.
+        server_seconds_before = deployment.storage.cpu_seconds()
+        analyze_used_tables(deployment.storage.url)
+        cpu_before["server"] += deployment.storage.cpu_seconds() - server_seconds_before
         worker_started_at = time.monotonic()
         deployment.start_worker()
         deployment.wait_until_finished(numbers)
@@ -80,13 +82,6 @@ def _drain(entry: Entry, handlers: Handlers, jobs: int) -> Readings:
             **cpu_us,
             "memory_mib": usage.peak_memory_mib(deployment.worker.pid),
         }
-
-
-def _cpu_seconds_to_analyze(storage: Storage) -> float:
-    """Analyze the backlog. A real server does that too seldom for it to count for each job."""
-    seconds_before = storage.cpu_seconds()
-    analyze(storage.url)
-    return storage.cpu_seconds() - seconds_before
 
 
 def _pass_bulk(entry: Entry, bulk_size: int) -> Readings:

@@ -10,7 +10,7 @@ import attrs
 import sqlalchemy as sa
 
 from tests.benchmarks.measurement import percentile
-from tests.benchmarks.table_statistics import analyze
+from tests.benchmarks.table_statistics import analyze_used_tables
 from tests.benchmarks.verification import Step, check_delivered
 from tests.benchmarks.whole_path.services import Effect, Service
 from tests.benchmarks.whole_path.worker import LocalWorker, SeparateWorker
@@ -86,11 +86,12 @@ class Phases:
         with self._costs("write", count):
             for _ in range(count):
                 self._commit()
-        analyze(self._service.setup.url)
+        analyze_used_tables(self._service.setup.url)
         with self._costs("drain", count):
             self._worker.start()
             self._wait_for_handlers()
-        analyze(self._service.setup.url)  # so that the later phases are not planned for a backlog
+        # Otherwise, the later phases would be planned for a backlog.
+        analyze_used_tables(self._service.setup.url)
         # Some workers finish their start in the background, so the clock waits for an effect.
         commit_times = [effect.committed_at for effect in self._worker.handled()]
         first_commit = min(commit_times)

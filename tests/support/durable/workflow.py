@@ -103,7 +103,7 @@ def send(app, kind, label, key="k", source="a"):
 
 def idle(app):
     assert app.wait_until_idle(PATIENCE)
-    wait_for_next_millisecond()
+    wait_for_next_millisecond()  # so that the test's next event is newer than those handled
 
 
 def logs(engine):

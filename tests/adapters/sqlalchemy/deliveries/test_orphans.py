@@ -39,7 +39,7 @@ def repair(transactions):
 
 
 def store_at_different_times(store, batches):
-    """A page includes all deliveries that have the time of its last one."""
+    """Keep the batches on separate pages: a page never splits deliveries that share a time."""
     for batch in batches:
         store.store(events(batch))
         wait_for_next_millisecond()
