@@ -37,7 +37,7 @@ define REQUIRE_PYTHON
 endef
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-console test test-extended test-all test-mysql coverage check format services services-install services-stop services-status e2e cdc model model-durable model-aggregates overlap once faults soak guards bench bench-peers docs reference lock wheel dist clean
+.PHONY: help setup demo demo-console test test-changed test-extended test-all test-mysql coverage check format services services-install services-stop services-status e2e cdc model model-durable model-aggregates overlap once faults soak guards bench bench-peers docs reference lock wheel dist clean
 
 help: ## Show this list
 	@sed -n 's/^\([a-z0-9-]*\):.*## \(.*\)/\1\t\2/p' Makefile | expand -t 18
@@ -57,6 +57,9 @@ ifeq ($(WITH_EXTENDED),)
 else
 	$(SUITES)
 endif
+
+test-changed: $(TEST_READY) ## Run the changed tests, and those that mirror the changed modules; BASE=main
+	$(BIN)/python -m tests.tooling.changed $(BASE)
 
 test-extended: $(READY) $(GRPC_READY) ## Run the other tests, except slow ones and those whose server is not running; PARTS=kafka, CORES=1, PHASE=serverless
 	$(if $(filter test,$(MAKECMDGOALS)),@:,$(SUITES) --without-quick)
