@@ -26,7 +26,7 @@ _LIVE_CALLS = 12  # that a worker must finish before it is killed
 
 
 def bulks(run: Run) -> None:
-    """The current release is killed thrice, twice before a shared commit; then 0.9.0 is killed."""
+    """The current code is killed thrice, twice before a shared commit; then 1.0.0rc1 is killed."""
     fields = fields_of(run.worker)
     current_worker = BulkWorker(folder=run.folder, is_current=True, **fields)
     with old_release() as export, contextlib.closing(_Mails(run)) as mails:
