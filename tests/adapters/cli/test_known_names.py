@@ -4,19 +4,10 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd_cli import known_names
-from tests.adapters.sqlalchemy.operations.conftest import (
-    cli,
-    database,
-    database_named,
-    new_engine,
-    shop,
-)
 from tests.adapters.sqlalchemy.operations.test_outbox_operations import fail, send
 from tests.support.durable.service import Echo, Step, on_every_database
 from tests.support.durable.store_steps import events
 from tests.support.durable.workflow import Parcel
-
-__all__ = ["cli", "database", "database_named", "new_engine", "shop"]
 
 pytestmark = pytest.mark.filterwarnings("ignore:'click[.]:DeprecationWarning")
 

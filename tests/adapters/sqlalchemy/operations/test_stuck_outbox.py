@@ -9,7 +9,7 @@ from pragmatic_ddd_app.status_problems import find_problems
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_archive_table
 from pragmatic_ddd_sqlalchemy.operations import OutboxOperations
 from pragmatic_ddd_sqlalchemy.tables import UNCONFIRMED_AT
-from tests.adapters.sqlalchemy.operations.test_missing_worker import miss_heartbeats, store_unsent
+from tests.adapters.cli.test_status_missing_worker import miss_heartbeats, store_unsent
 from tests.support.console_visitor import text_of, visitor_of
 from tests.support.databases import user_with
 from tests.support.durable.service import change, on_every_database, on_postgresql

@@ -10,9 +10,9 @@ from pragmatic_ddd_sqlalchemy.deliveries.selection import SubscriberSql
 from pragmatic_ddd_sqlalchemy.operations import JobOperations, SubscriberOperations, activity
 from pragmatic_ddd_sqlalchemy.operations.jobs import by_outcome, search
 from pragmatic_ddd_sqlalchemy.tables import UNCONFIRMED_AT
+from tests.adapters.console.test_timer_and_saga_pages import remind
 from tests.adapters.sqlalchemy.operations.jobs.receipts import Receipts, SendReceipt
 from tests.adapters.sqlalchemy.operations.shop import GROUP, RETRY
-from tests.adapters.sqlalchemy.operations.test_workflow_pages import remind
 from tests.support.console_visitor import dead_letter, text_of, visitor_of
 from tests.support.durable.service import HOUR, TABLES, change, on_every_database
 from tests.support.durable.store_steps import MAIL, SHIP, claim, events, finish

@@ -9,14 +9,11 @@ import sqlalchemy as sa
 
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_sqlalchemy.operations import SubscriberOperations
-from tests.adapters.console.conftest import store
+from tests.adapters.console.test_timer_and_saga_pages import remind
 from tests.adapters.sqlalchemy.operations.shop import RETRY
-from tests.adapters.sqlalchemy.operations.test_workflow_pages import remind
 from tests.support.console_visitor import dead_letter, text_of, visitor_of
 from tests.support.durable.service import HOUR, TABLES, Step, change
 from tests.support.durable.workflow import Begun, a_saga_app, idle, send
-
-__all__ = ["store"]
 
 ALWAYS = {"Overview", "Failed", "Jobs and events", "Waiting", "History", "Event chain"}
 

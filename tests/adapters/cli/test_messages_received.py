@@ -2,8 +2,8 @@
 
 import pytest
 
+from tests.adapters.cli.test_messages_jobs import run, words
 from tests.adapters.sqlalchemy.operations.jobs.receipts import SendReceipt
-from tests.adapters.sqlalchemy.operations.jobs.test_commands import run, words
 from tests.support.console_visitor import text_of, visitor_of
 from tests.support.durable.service import TABLES, change, on_every_database
 

@@ -4,7 +4,7 @@ import pytest
 
 from pragmatic_ddd_sqlalchemy.operations.doctor import timer_checks
 from tests.adapters.cli.test_commands import on
-from tests.adapters.sqlalchemy.operations.test_commands import problems
+from tests.adapters.cli.test_subscribers import problems
 from tests.adapters.sqlalchemy.operations.test_timer_and_saga_operations import (
     app,
     change_timer,

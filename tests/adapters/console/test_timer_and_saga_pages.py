@@ -6,7 +6,6 @@ import pytest
 
 from pragmatic_ddd_app import Retry
 from pragmatic_ddd_sqlalchemy.operations import SubscriberOperations
-from tests.adapters.console.conftest import store
 from tests.support.console_visitor import text_of, visitor_of
 from tests.support.durable.service import HOUR, TABLES, change
 from tests.support.durable.workflow import (
@@ -20,8 +19,6 @@ from tests.support.durable.workflow import (
     send,
     timer_names,
 )
-
-__all__ = ["store"]
 
 
 def remind(app, *names):

@@ -3,8 +3,8 @@
 import pytest
 
 from pragmatic_ddd_sqlalchemy.operations import SubscriberOperations
+from tests.adapters.cli.test_status_missing_worker import miss_heartbeats, store_unsent
 from tests.adapters.sqlalchemy.operations.shop import RETRY
-from tests.adapters.sqlalchemy.operations.test_missing_worker import miss_heartbeats, store_unsent
 from tests.support.console_visitor import text_of, visitor_of
 from tests.support.durable.service import GROUP, an_app, plain_app, states
 

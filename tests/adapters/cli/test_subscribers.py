@@ -272,7 +272,7 @@ def test_a_user_without_grants_still_sees_the_outbox(run, shop, new_engine):
 @pytest.mark.extended
 def test_run_once_handles_due_deliveries_and_the_events_that_they_raise(shop):
     publish(an_app(shop.engine, roles=[]), "a1 a2")
-    app = "tests.adapters.sqlalchemy.operations.programs.chain:app"
+    app = "tests.adapters.cli.programs.chain:app"
     command = [sys.executable, "-m", "pragmatic_ddd_cli", "run", "--once", "--app", app]
     environment = child_environment(URL=shop.url.replace("sqlite", "sqlite+aiosqlite", 1))
 
