@@ -8,6 +8,7 @@ BIN := .venv/bin
 TEST_READY := .venv/.test-ready
 READY := .venv/.ready
 GRPC_READY := .venv-grpc/.ready
+MYSQLCLIENT_READY := .venv/.mysqlclient-ready
 DEMO_READY := build/demo/.ready
 # The part "jobs" needs Python 3.12, so it has its own environment.
 PEERS := build/peers$(if $(filter jobs,$(PARTS)),-jobs)
@@ -124,7 +125,7 @@ overlap: $(READY) ## Overlap two operations at each SQL statement; QUICK=1, SEED
 	$(PYTHON) tests/services start postgresql mariadb
 	$(BIN)/python -m tests.model.overlap $(if $(QUICK),--quick) $(if $(SEED),--seed $(SEED)) $(PARTS)
 
-faults: $(READY) $(GRPC_READY) services ## Inject faults into real processes; QUICK=1, PARTS="kill outage"
+faults: $(READY) $(GRPC_READY) $(if $(filter recovery,$(or $(PARTS),recovery)),$(MYSQLCLIENT_READY)) services ## Inject faults into real processes; QUICK=1, PARTS="kill outage"
 	$(BIN)/python -m tests.acceptance.faults $(if $(QUICK),--quick) $(PARTS)
 
 once: $(READY) services ## Test the inboxes with duplicates, reordering and killed consumers; QUICK=1
@@ -167,6 +168,7 @@ lock: $(LOCK_READY) ## Regenerate requirements/*.txt; LOCK=--upgrade upgrades th
 		--group peers -c requirements/dev.txt -o requirements/peers.txt
 	$(COMPILE) pyproject.toml --extra app --group demo -c requirements/dev.txt \
 		-o requirements/demo.txt
+	$(COMPILE) --group mysqlclient -o requirements/mysqlclient.txt
 	$(COMPILE) --group lock -o requirements/lock.txt
 
 wheel: $(READY) ## Build the wheel into build/dist
@@ -205,6 +207,13 @@ $(TEST_READY): requirements/test.txt pyproject.toml
 $(READY): $(TEST_READY) requirements/dev.txt
 	@echo 'Installing the rest of requirements/dev.txt into .venv (this can take a minute)'
 	$(BIN)/python $(INSTALL_LOCKED) requirements/dev.txt
+	@touch $@
+
+# mysqlclient is compiled from source, so only the target that needs it installs it.
+$(MYSQLCLIENT_READY): requirements/mysqlclient.txt | $(READY)
+	$(BIN)/python -m tests.services.mysqlclient
+	@echo 'Compiling requirements/mysqlclient.txt into .venv'
+	$(BIN)/python $(INSTALL_LOCKED) requirements/mysqlclient.txt
 	@touch $@
 
 # RocketMQ's two clients share a package name, so the gRPC client needs a separate environment.
