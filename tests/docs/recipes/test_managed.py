@@ -84,7 +84,7 @@ def test_a_connection_that_was_dropped_as_idle_is_not_used(app, gate, monkeypatc
 def test_the_creator_connects(import_guide, monkeypatch):
     url = sa.make_url(servers.postgresql_url()).set(drivername="postgresql")
     monkeypatch.setenv("DATABASE_DSN", url.render_as_string(hide_password=False))
-    engine = import_guide("managed", "Connect through a connector").engine
+    engine = import_guide("managed", "Connect through a cloud connector").engine
 
     with engine.connect() as connection:
         assert connection.scalar(sa.select(1)) == 1
@@ -96,7 +96,7 @@ def test_the_creator_gives_up_on_a_silent_server(import_guide, monkeypatch):
     with socket.create_server(("127.0.0.1", 0)) as silent_server:
         port = silent_server.getsockname()[1]
         monkeypatch.setenv("DATABASE_DSN", f"postgresql://shop@127.0.0.1:{port}/shop")
-        engine = import_guide("managed", "Connect through a connector").engine
+        engine = import_guide("managed", "Connect through a cloud connector").engine
 
         with pytest.raises(sa.exc.OperationalError, match="timeout"):
             engine.connect()

@@ -13,7 +13,7 @@ _PROGRAMS = "tests.docs.recipes.programs.sentry"
 def reports_of(save_guide):
     """Run a program with the application of the guide, and return what Sentry has received."""
     variables = {
-        "FOLDER": str(save_guide("monitoring").parent),
+        "FOLDER": str(save_guide("tracing").parent),
         "SHOP_SENTRY_DSN": "http://key@sentry.invalid/1",
         "ADDRESS": "private-address",
     }

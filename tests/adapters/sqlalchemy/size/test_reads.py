@@ -23,7 +23,7 @@ from tests.support.databases import is_mysql, own_database
 # The oldest supported typer imports names that click has deprecated.
 pytestmark = pytest.mark.filterwarnings("ignore:'click[.]:DeprecationWarning")
 
-_MANUAL = Path(__file__).parents[4] / "docs" / "how-to" / "operations.md"
+_MANUAL = Path(__file__).parents[4] / "docs" / "limits" / "operations.md"
 _SCAN = "list --field product=vase"
 # A scan reads every added row. Polls and deeper indexes stay far below this share of them.
 _TOLERATED_SHARE = 0.2

@@ -218,5 +218,5 @@ def test_the_statements_make_autovacuum_clean_up_after_a_backlog(large, cli):
 
     eventually(are_polls_shorter, lambda: (with_defaults, pages_of_idle_polls(large)), seconds=60)
     assert suggestions(cli, large) == []
-    checklist = (ROOT / "docs/how-to/production-checklist.md").read_text()
+    checklist = (ROOT / "docs/how-to/database-administration.md").read_text()
     assert sorted(re.findall(r"^(ALTER TABLE .*);$", checklist, re.MULTILINE)) == sorted(statements)
