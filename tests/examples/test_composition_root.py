@@ -45,8 +45,9 @@ def test_the_event_is_delivered_from_mariadb_through_rocketmq(tmp_path):
     assert re.fullmatch(_PACKED, packed)
 
 
-def test_the_guide_shows_the_root_of_the_example():
+@pytest.mark.parametrize("function", ["create_app", "on_rocketmq"])
+def test_the_guide_shows_the_root_of_the_example(function):
     guide = program(ROOT / "docs" / "how-to" / "composition-root.md")
     example = _EXAMPLE.read_text(encoding="utf-8")
 
-    assert function_source("create_app", guide) == function_source("create_app", example)
+    assert function_source(function, guide) == function_source(function, example)

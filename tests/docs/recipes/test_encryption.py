@@ -74,7 +74,7 @@ class Service:
 
 @pytest.fixture
 def service(import_guide):
-    return Service(import_guide("recipes", "Encrypt payloads").EncryptingSerializer)
+    return Service(import_guide("personal-data", "Encrypt payloads").EncryptingSerializer)
 
 
 def test_events_timers_and_deliveries_hold_no_clear_text(service):
@@ -171,7 +171,7 @@ def test_a_damaged_payload_raises_the_error_of_the_port(service, payload):
 
 
 def test_a_failed_statement_of_a_handler_stores_no_clear_text(import_guide):
-    shop = import_guide("recipes", "Encrypt payloads")
+    shop = import_guide("personal-data", "Encrypt payloads")
     app = Application.service(
         "shop",
         shop.engine,
