@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from tests.support.script import ROOT
 
 _CHANGE = "change-a-running-service.md"
-_BROKER = "brokers.md"
-_RESTORE = "failover.md"
+_BROKER = "change-the-broker.md"
+_RESTORE = "restore.md"
 _REMOVE = "pragmatic-ddd subscribers remove"
 _RENAME = "pragmatic-ddd subscribers rename warehouse packing"
 _MOVE = "pragmatic-ddd subscribers move --from-group outbox_message --app shop:app"
