@@ -7,11 +7,11 @@ from pathlib import Path
 from tests.services import debian
 from tests.services.connect import KafkaConnect
 from tests.services.kafka import Kafka
-from tests.services.mariadb import MariaDbForCdc
+from tests.services.mariadb import MariaDb, MariaDbForCdc
 from tests.services.mysql import MySql
 from tests.services.pgbouncer import PgBouncer
 from tests.services.port import Port
-from tests.services.postgresql import PostgreSqlForCdc
+from tests.services.postgresql import PostgreSql, PostgreSqlForCdc
 from tests.services.rabbitmq import RabbitMq, RabbitMq4
 from tests.services.redis import Redis
 from tests.services.rocketmq_proxy import RocketMqProxy
@@ -22,9 +22,11 @@ _SERVERS = {
     for server in (
         Kafka,
         KafkaConnect,
+        MariaDb,
         MariaDbForCdc,
         MySql,
         PgBouncer,
+        PostgreSql,
         PostgreSqlForCdc,
         RabbitMq,
         RabbitMq4,
@@ -39,8 +41,9 @@ def disposable(name: str, folder: Path, **options: object) -> Iterator[Service]:
     """Start a server on free ports, and kill it on exit.
 
     Args:
-        name: ``connect``, ``kafka``, ``mariadb-cdc``, ``mysql``, ``pgbouncer``,
-            ``postgresql-cdc``, ``rabbitmq``, ``rabbitmq4``, ``redis`` or ``rocketmq-proxy``.
+        name: ``connect``, ``kafka``, ``mariadb``, ``mariadb-cdc``, ``mysql``, ``pgbouncer``,
+            ``postgresql``, ``postgresql-cdc``, ``rabbitmq``, ``rabbitmq4``, ``redis`` or
+            ``rocketmq-proxy``.
         folder: The folder for its data and log. The data survives a restart.
         **options: For ``connect``, the keyword arguments of ``KafkaConnect``. Give each
             cluster a unique name. For ``pgbouncer``, those of ``PgBouncer``.

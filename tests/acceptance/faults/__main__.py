@@ -18,6 +18,7 @@ from tests.acceptance.faults.kill.part import run_kills, run_pauses
 from tests.acceptance.faults.neighbours.part import neighbour_cases, run_neighbours
 from tests.acceptance.faults.outage.part import run as run_outage
 from tests.acceptance.faults.rebuild.part import rebuild_cases, run_rebuilds
+from tests.acceptance.faults.recovery.part import recovery_cases, run_recoveries
 from tests.acceptance.faults.replicas.part import failover_cases, run_failovers
 from tests.acceptance.faults.restart.part import run as run_restarts
 from tests.acceptance.faults.rules import broken_rules, late_recoveries
@@ -65,6 +66,7 @@ _PARTS: dict[str, Part] = {
     ),
     "durable": lambda quick, folder, _: run_cases(fault_cases(quick=quick), folder),
     "neighbours": lambda quick, folder, _: run_neighbours(neighbour_cases(quick=quick), folder),
+    "recovery": lambda quick, folder, _: run_recoveries(recovery_cases(), folder, quick=quick),
     "rebuild": lambda quick, folder, _: run_rebuilds(rebuild_cases(quick=quick), folder),
     "replicas": lambda quick, folder, _: run_failovers(failover_cases(quick=quick), folder),
 }

@@ -8,7 +8,7 @@ _ZERO = frozenset(
         *("lost", "phantoms", "overtaken", "duplicates_outside_window", "problems", "errors"),
         *("failed_by_outage", "waited_for_grace", "writes_accepted"),
         *("applied_twice", "blocked_others", "too_early", "missing", "healthy_dead_letters"),
-        "unmarked_repeats",
+        *("unmarked_repeats", "failed_probes"),
     }
 )
 
