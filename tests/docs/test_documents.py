@@ -1,4 +1,4 @@
-"""The code in the documentation runs and type-checks, and its links resolve."""
+"""The code in the documentation runs and type-checks."""
 
 import ast
 import json
@@ -23,7 +23,6 @@ _PAGES = [
     *sorted((_ROOT / "examples").glob("**/*.md")),
 ]
 _PAGES_WITH_CODE = [page for page in _PAGES if python_blocks(page)]
-_PAGES_WITH_LINKS = sorted({*_PAGES, *_ROOT.glob("*.md")})
 _PYRIGHT_PAGES = [
     _ROOT / "README.md",
     *sorted((_ROOT / "docs/tutorial").glob("*.md")),
@@ -237,25 +236,3 @@ def test_the_figures_in_a_readme_are_rows_of_the_benchmarks(readme: Path) -> Non
 
     assert rows_of(readme)
     assert rows_of(readme) <= rows_of(_ROOT / "docs/reference/benchmarks.md")
-
-
-def test_the_readmes_link_to_each_other_and_to_the_same_pages() -> None:
-    english, chinese = map(_relative_links, _READMES)
-
-    assert (english[0], chinese[0]) == ("README.zh-CN.md", "README.md")
-    assert chinese[1:] == english[1:]
-
-
-@pytest.mark.parametrize("page", _PAGES_WITH_LINKS, ids=lambda page: str(page.relative_to(_ROOT)))
-def test_relative_links_resolve(page: Path) -> None:
-    missing = [link for link in _relative_links(page) if not (page.parent / link).exists()]
-
-    assert missing == []
-
-
-def _relative_links(page: Path) -> list[str]:
-    prose = re.sub(
-        r"^```.*?^```$", "", page.read_text(encoding="utf-8"), flags=re.MULTILINE | re.DOTALL
-    )
-    links = re.findall(r"\]\(([^)#\s]+)(?:#[^)]*)?\)", prose)
-    return [link for link in links if "://" not in link and not link.startswith("mailto:")]

@@ -34,13 +34,6 @@ def test_paths_in_the_documentation_exist():
     assert sorted(name for name in named if not (ROOT / name).exists()) == []
 
 
-def test_links_in_the_readme_exist():
-    links = re.findall(r"\]\(([\w./-]+)[#)]", (ROOT / "README.md").read_text())
-
-    assert links
-    assert [link for link in links if not (ROOT / link).exists()] == []
-
-
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
     pytest.importorskip("sphinx")

@@ -39,5 +39,5 @@ The time of a registration matters:
 - A method is wrapped once, and its latest callback runs first.
 
 Only the pytest plugin patches SQLAlchemy directly: ``Session.__init__`` and ``get_bind``, in tests.
-``docs/how-to/existing-application.md`` describes the effects for users.
+``docs/limits/sessions.md#what-it-changes-in-sqlalchemy`` describes the effects for users.
 """
