@@ -113,8 +113,11 @@ class CallSupervisor:
                     release_frames(error)
 
         def run() -> None:
+            call.clock.start()
             self._run_in_new_context(call, record_outcome, _Running(queues, lambda: None))
 
+        # Another handler may block the loop first, and ``LoopWatch`` sees only started calls.
+        call.clock.stop()
         try:
             workers.start(f"handler {subscriber.name}", run)
         except RuntimeError as error:  # not the event's fault, so it must use no attempt

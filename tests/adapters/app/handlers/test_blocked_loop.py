@@ -9,6 +9,7 @@ import time
 import pytest
 
 from pragmatic_ddd.application.durable.calls import current_call
+from pragmatic_ddd.application.durable.handler_caller import HandlerCaller
 from pragmatic_ddd_app import Retry
 from tests.support.durable.service import (
     HOUR,
@@ -80,6 +81,31 @@ def test_the_clock_of_a_neighbour_stops(app, database, wake):
         eventually(lambda: states(database) == [("DONE", 0)] * 2)
     assert len(readings) == 1
     assert call.clock.remaining_seconds() < readings.pop()
+
+
+def test_a_call_that_waits_to_start_uses_none_of_its_timeout(app, database, wake, monkeypatch):
+    new_call = HandlerCaller._new_call
+    calls = []
+
+    def block_the_loop_before_the_call_starts(caller):
+        asyncio.get_running_loop().call_soon(wake.wait, 30)
+        calls.append(new_call(caller))
+        return calls[-1]
+
+    monkeypatch.setattr(HandlerCaller, "_new_call", block_the_loop_before_the_call_starts)
+
+    @app.subscriber("notify", timeout=HOUR, retry=ONCE)
+    async def notify(event: Echo):
+        pass
+
+    with app:
+        publish(app, "b1", Echo)
+        eventually(lambda: "blocked" in detail(app))
+        (call,) = calls
+        readings = {call.clock.remaining_seconds() for _ in range(100)}
+        wake.set()
+        eventually(lambda: states(database) == [("DONE", 0)])
+    assert len(readings) == 1
 
 
 @pytest.mark.parametrize("is_in_child_task", [pytest.param(False, marks=pytest.mark.slow), True])

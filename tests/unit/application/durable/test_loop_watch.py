@@ -2,10 +2,12 @@
 
 import logging
 
+import attrs
 import pytest
 
 from pragmatic_ddd.application.durable.loop_watch import LoopWatch
 from tests.unit.application.durable.builders import queues, seconds
+from tests.unit.application.durable.primitives import SimulatedWorkers
 
 
 def start_on_loop(harness, labels, *, timeout=None):
@@ -63,6 +65,24 @@ def test_only_the_timeout_of_the_blocking_call_advances(harness, simulation):
 
     # The first unanswered callback was sent after a tenth of a second.
     assert remaining_seconds(harness) == pytest.approx({"a1": 8, "b1": 9.9})
+
+
+def test_a_call_that_a_blocked_loop_keeps_from_starting_gets_its_whole_timeout(harness, simulation):
+    class BlockedWorkers(SimulatedWorkers):
+        def start(self, name, work):
+            def work_after_the_block():
+                simulation.wait(lambda: False, 7)
+                work()
+
+            super().start(name, work_after_the_block)
+
+    subscriber = harness.subscriber(uses_loop=True, timeout=seconds(5))
+    subscriber = attrs.evolve(subscriber, workers=BlockedWorkers(simulation))
+    harness.hang("a1")
+
+    harness.process(queues("a1"), subscriber)
+
+    assert (harness.calls, simulation.elapsed) == (["a1"], pytest.approx(7 + 5))
 
 
 def test_the_timeouts_continue_when_the_loop_responds(harness, simulation):
