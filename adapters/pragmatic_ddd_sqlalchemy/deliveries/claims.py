@@ -7,8 +7,9 @@ An expired lease does not show which delivery was running, so it uses no attempt
 takeover for each claimed delivery, which fences the previous owner. It keeps the recorded starts,
 as the evidence of crashes, unless an outage or a shutdown explains the expiry.
 
-Releasing a queue wakes the queues that wait for it with ``depends_on``. Recovery cannot, because
-it does not know which deliveries were finished. A dependent therefore also checks by itself.
+Releasing a queue wakes the queues that wait for it with ``depends_on``. That follows the last of
+the claim's deliveries, and recovery wakes none, because it does not know which were finished. A
+dependent therefore also checks by itself.
 """
 
 import datetime as dt
@@ -66,7 +67,6 @@ _logger = logging.getLogger(__name__)
 
 _LOCKED_WAIT = dt.timedelta(milliseconds=50)
 _MIN_DEPENDENCY_WAIT = dt.timedelta(seconds=1)
-_FIRST_DEPENDENCY_WAIT = dt.timedelta(seconds=15)
 _MAX_DEPENDENCY_WAIT = dt.timedelta(minutes=5)
 _MAX_POSTPONED_QUEUES = 200
 _MAX_COLUMNS = 250  # PostgreSQL rejects more than 1,664 in a result, and SQLite more than 2,000
@@ -378,20 +378,10 @@ class Claimer:
         message_ids = (row["message_id"] for row, _ in needs)
         unfinished = self._queues.unfinished(connection, group.name, message_ids)
         return {
-            row["id"]: self._next_dependency_check(group, request.subscriber, name, row)
+            row["id"]: _next_dependency_check(row, group.now)
             for row, name in needs
             if (row["message_id"], name) in unfinished
         }
-
-    def _next_dependency_check(
-        self, group: Group, subscriber: str, dependency: str, row: _DependentDelivery
-    ) -> dt.datetime:
-        wait = max(group.now - utc(row["due_at"]), _MIN_DEPENDENCY_WAIT)
-        # A release wakes only the stored dependents, which another deployment may overwrite.
-        if subscriber in group.dependents().get(dependency, ()):
-            # A crash loses a wake-up, but it also delays other events by a whole lease.
-            wait = max(wait, min(self._lease / 2, _FIRST_DEPENDENCY_WAIT))
-        return group.now + min(wait, _MAX_DEPENDENCY_WAIT)
 
     def _runnable(  # noqa: PLR0917  # the state of one claim
         self,
@@ -515,3 +505,9 @@ def _shares(queues: Sequence[QueueRow], request: ClaimRequest) -> list[QueueRow]
 
 def _positions(queues: Sequence[QueueRow]) -> list[QueuePosition]:
     return [position for queue in queues for position in claimed_positions(queue)]
+
+
+def _next_dependency_check(row: _DependentDelivery, now: dt.datetime) -> dt.datetime:
+    """Double the interval each time. The first is short, because a release can come much later."""
+    waited = now - utc(row["due_at"])
+    return now + min(max(waited, _MIN_DEPENDENCY_WAIT), _MAX_DEPENDENCY_WAIT)

@@ -1,4 +1,4 @@
-"""An event that waits for ``depends_on`` is woken, and checks by itself only for lost wake-ups."""
+"""An event that waits for ``depends_on`` is woken, and also checks by itself."""
 
 import datetime as dt
 
@@ -21,9 +21,9 @@ def stopped_clock(_):
     return _NOW
 
 
-def store_with_an_event(transactions, *, lease=HOUR, mail=_WAITING_MAIL, **options):
-    store = SqlAlchemyDeliveryStore(transactions, TABLES, "shop", lease, **options)
-    store.register([SHIP, mail])
+def store_with_an_event(transactions, **options):
+    store = SqlAlchemyDeliveryStore(transactions, TABLES, "shop", HOUR, **options)
+    store.register([SHIP, _WAITING_MAIL])
     store.store(events("a1"))
     return store
 
@@ -42,13 +42,11 @@ def check(store, database, *, age=0):
     return (utc(due_at) - _NOW) / _SECOND
 
 
-@pytest.mark.parametrize(("lease", "wait"), [(1, 1), (10, 5), (30, 15), (3600, 15)])
-def test_the_first_check_follows_after_half_a_lease_or_15_seconds(
-    transactions, database, lease, wait
-):
-    store = store_with_an_event(transactions, lease=lease * _SECOND, clock=stopped_clock)
+def test_the_first_check_follows_after_a_second(transactions, database):
+    """A dependency that has claimed several events wakes its dependents only after the last."""
+    store = store_with_an_event(transactions, clock=stopped_clock)
 
-    assert check(store, database) == wait
+    assert check(store, database) == 1
 
 
 @pytest.mark.parametrize(("age", "wait"), [(60, 60), (86_400, 300)])
@@ -62,13 +60,6 @@ def test_the_interval_grows_to_five_minutes_even_behind_a_dead_letter(
     assert not store.release([queue])
 
     assert check(store, database, age=age) == wait
-
-
-def test_the_first_check_is_early_if_the_dependency_is_not_stored(transactions, database):
-    # Another release has registered it without depends_on.
-    store = store_with_an_event(transactions, mail=MAIL, clock=stopped_clock)
-
-    assert check(store, database) == 1
 
 
 @on_every_database
