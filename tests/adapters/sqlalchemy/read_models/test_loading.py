@@ -291,7 +291,6 @@ def test_a_load_waits_for_a_copy_that_began_before_the_read_model_existed(
     run(earlier)
     publish(earlier, "a1")
     store = SqlAlchemyDeliveryStore(transactions, TABLES, GROUP, HOUR, outbox=OUTBOX)
-    store.register([])  # reads the database's time, which the copy compares with the event's id
     app = service(new_engine())
 
     with database.connect() as copying:

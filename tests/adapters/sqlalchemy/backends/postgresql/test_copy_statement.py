@@ -16,6 +16,7 @@ from pragmatic_ddd.ports.outbox_copy import CopyRequest
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_table
 from pragmatic_ddd_sqlalchemy.backends.postgresql.copy_statement import _oldest_id
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
+from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import SubscriptionRows
 from tests.adapters.sqlalchemy.backends.postgresql.test_single_statements import WAITING_FOR_LOCK
 from tests.support.durable.service import (
     GROUP,
@@ -205,6 +206,14 @@ def test_an_event_that_may_be_stored_under_a_derived_id_is_left_to_a_claim(relay
 
     assert relay.copy().needs_claim
     assert relay.sent() == ""
+
+
+@pytest.mark.usefixtures("database")
+def test_a_store_estimates_the_present_before_it_has_read_the_databases_time():
+    """A copy compares the time with an event's id, also in a relay that registers no subscriber."""
+    estimate = SubscriptionRows(TABLES.subscriptions, "shop").estimated_now()
+
+    assert abs(estimate - dt.datetime.now(dt.UTC)) < HOUR
 
 
 @pytest.mark.usefixtures("database")
