@@ -8,6 +8,7 @@ from typing import Protocol, TypeVar
 
 import sqlalchemy as sa
 
+from pragmatic_ddd.application.outbox.sending.timeouts import DatabaseWait
 from pragmatic_ddd_sqlalchemy.backends.interfaces.deliveries import call_timeout
 from pragmatic_ddd_sqlalchemy.backends.interfaces.shortcuts import (
     Shortcuts,
@@ -59,6 +60,7 @@ class DeliveryTransactions:
         self.locks_database = not backend.transactions.has_concurrent_writers
         self.shortcuts = backend.shortcuts
         self._timeout = call_timeout(lease)
+        self._wait = DatabaseWait(engine.dialect, is_connect=False)
         self._writes = backend.deliveries.writes(lease)
         self._inner = StoreTransactions(
             engine,
@@ -97,7 +99,7 @@ class DeliveryTransactions:
 
     def _limited(self, run: Callable[[], T]) -> T:
         with store_call(self._timeout) as watch, watch:
-            watch.store = self  # for the health check
+            watch.subject = self._wait  # for the relay's health check
             return run()
 
     def _run(self, connection: sa.Connection, work: Callable[[sa.Connection], T]) -> T:

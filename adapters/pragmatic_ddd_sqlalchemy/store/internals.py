@@ -22,7 +22,7 @@ from pragmatic_ddd.ports.outbox_message import (
     Reservation,
     StoredMessage,
 )
-from pragmatic_ddd_sqlalchemy.backends.selection import is_embedded, outbox_dialect
+from pragmatic_ddd_sqlalchemy.backends.selection import outbox_dialect
 from pragmatic_ddd_sqlalchemy.connections.engine import (
     is_in_memory,
 )
@@ -85,7 +85,7 @@ class StoreInternals:
 
     Attributes:
         has_priority: Whether small commits pass the large commits that wait for a relay.
-        is_embedded: Whether the database runs inside the process, as SQLite does.
+        database: Identifies the engine to the health check; see ``DatabaseWait``.
         transactions: The store's own short transactions.
         limited_transactions: The same with the default store timeout, so that a dead connection
             cannot stop a connector's confirmation forever.
@@ -102,7 +102,7 @@ class StoreInternals:
         table = store.table
         self._store = store
         self.has_priority = backdating_seconds > 0
-        self.is_embedded = is_embedded(engine.dialect)
+        self.database = engine.dialect
         self.dialect = outbox_dialect(table, engine.dialect, backdating_seconds)
         self.inserter: IInserter = Inserter(
             table,

@@ -1,5 +1,6 @@
 """Tracks a relay's progress, to distinguish a stall from idleness and from an outage."""
 
+import math
 import time
 import weakref
 from collections.abc import Sequence
@@ -14,11 +15,11 @@ from pragmatic_ddd.application.outbox.sending.failure_classification import (
 )
 from pragmatic_ddd.application.outbox.sending.results import Batch, Sender
 from pragmatic_ddd.application.outbox.sending.store_calls import StoreActivity
-from pragmatic_ddd.application.outbox.sending.timeouts import watchdog
+from pragmatic_ddd.application.outbox.sending.timeouts import DatabaseWait, Watch, watchdog
 from pragmatic_ddd.application.outbox.store_internals import internals_of
 
-# A call that times out can use its timeout several times before it fails: for the pool's ping, for
-# a new connection, and to release its locks. That is an outage, which a restart does not cure.
+# A connect that is interrupted, or has a timeout of its own, ends well before this. That is an
+# outage, which a restart does not cure.
 _TIMEOUTS_OF_A_STALL = 4
 
 
@@ -31,7 +32,7 @@ class Heartbeat:
     Attributes:
         config: The outbox settings.
         broker: Reports broker outages.
-        store: The store whose calls must not hang.
+        store: The outbox store.
         store_calls: Where the store's proxy records its calls.
     """
 
@@ -40,6 +41,7 @@ class Heartbeat:
     store: object
     store_calls: StoreActivity = attrs.field(factory=StoreActivity, init=False)
     _asleep_until: float = attrs.field(default=0.0, init=False)
+    _waited_until: float = attrs.field(default=-math.inf, init=False)
     _round_problem: str | None = attrs.field(default="starting", init=False)
     _claim_problem: str | None = attrs.field(default=None, init=False)
     _batches: Sequence["weakref.ref[Batch]"] = attrs.field(default=(), init=False)
@@ -78,24 +80,36 @@ class Heartbeat:
     def check(self) -> ComponentHealth:
         """Return the state of a running relay."""
         config = self.config
-        if stall := check_store_calls(config, self.store):
+        if stall := check_connects(config, self.store):
             return stall
         limit = _stall_seconds(config)
-        store_limit = min(limit, (config.store_timeout or config.lease / 4).total_seconds())
         now = time.monotonic()
+        # It may be waiting for a lock. A restart would not help, and could kill the holder.
         waited = now - min(self.store_calls.running.copy().values(), default=now)
-        if waited > store_limit:
+        if waited > _overdue_seconds(config):
             return ComponentHealth.not_ready(f"waiting for the database for {waited:.0f} s")
         silent = now - max(self.store_calls.latest_at, self._asleep_until)
         if silent > limit and not self._is_sending():  # a send that hangs is found below
-            return ComponentHealth.not_live(f"stalled: no progress for {silent:.0f} s")
+            return self._stalled(f"no progress for {silent:.0f} s")
         # Before the sends: a subscriber in this process may be waiting for the same database.
         if problem := self._claim_problem:
             return ComponentHealth.not_ready(problem)
         if (sending := self._longest_send_seconds()) > limit:
-            return ComponentHealth.not_live(f"stalled: a send has not returned for {sending:.0f} s")
+            return self._stalled(f"a send has not returned for {sending:.0f} s")
         problem = describe_outage(self.broker) if self.broker.is_away else self._round_problem
         return ComponentHealth.not_ready(problem) if problem else ComponentHealth.ready()
+
+    def _stalled(self, symptom: str) -> ComponentHealth:
+        """Without a broker, a send stores deliveries, and so it may be waiting for a lock too."""
+        now = time.monotonic()
+        overdue_seconds = _overdue_seconds(self.config)
+        delivery_calls = _watches_of(self.store, is_connect=False)
+        if any(now - call.started_at > overdue_seconds for call in delivery_calls):
+            self._waited_until = now
+        # The send needs a moment to end once it has the lock.
+        if now - self._waited_until <= overdue_seconds:
+            return ComponentHealth.not_ready(f"waiting for the database: {symptom}")
+        return ComponentHealth.not_live(f"stalled: {symptom}")
 
     def _senders(self) -> list[Sender]:
         batches = [batch for reference in self._batches if (batch := reference()) is not None]
@@ -108,32 +122,36 @@ class Heartbeat:
         return max((sender.call_seconds for sender in self._senders()), default=0.0)
 
 
-def check_store_calls(
-    config: OutboxRelayConfig, outbox: object, *other_stores: object
-) -> ComponentHealth | None:
-    """Return "not live" if a call of one of a database's stores hangs, and otherwise ``None``."""
-    # SQLite's wait for its write lock ends by itself. A restart would kill the lock's holder, such
-    # as a long handler, and do so again at each retry.
-    if getattr(internals_of(outbox), "is_embedded", False):
-        return None
+def check_connects(config: OutboxRelayConfig, store: object) -> ComponentHealth | None:
+    """Return "not live" if a new connection to the store's database hangs, or else ``None``."""
     now = time.monotonic()
     # The watchdog's count, unlike the clock, stands still while the process is frozen.
     waits = [
-        now - call.started_at
-        for store in (outbox, *other_stores)
-        for call in watchdog().calls_of(store)
-        if call.timeouts >= _TIMEOUTS_OF_A_STALL
+        now - connect.started_at
+        for connect in _watches_of(store, is_connect=True)
+        if connect.timeouts >= _TIMEOUTS_OF_A_STALL
     ]
     longest = max(waits, default=0.0)
     if longest <= _stall_seconds(config):
         return None
     return ComponentHealth.not_live(
-        f"stalled: a database call has not returned for {longest:.0f} s"
+        f"stalled: a database call has not returned for {longest:.0f} s, while connecting"
     )
+
+
+def _watches_of(store: object, *, is_connect: bool) -> list[Watch]:
+    database = getattr(internals_of(store), "database", None)
+    return watchdog().watches_of(DatabaseWait(database, is_connect=is_connect))
 
 
 def _stall_seconds(config: OutboxRelayConfig) -> float:
     return (config.stall_timeout or 2 * config.lease).total_seconds()
+
+
+def _overdue_seconds(config: OutboxRelayConfig) -> float:
+    """Return after how long a call counts as a wait for the database."""
+    store_timeout = config.store_timeout or config.lease / 4
+    return min(_stall_seconds(config), store_timeout.total_seconds())
 
 
 def _failed_with(error: BaseException) -> str:

@@ -49,14 +49,13 @@ def with_limits(
 ) -> StoreT:
     """Return a proxy that runs every method of the store as a ``StoreCall``."""
     timeout = config.store_timeout or max(config.lease / 4, _MIN_DEFAULT_STORE_TIMEOUT)
-    proxy = _LimitedStore(store, store, config, metrics, path, timeout, activity or StoreActivity())
+    proxy = _LimitedStore(store, config, metrics, path, timeout, activity or StoreActivity())
     return cast("StoreT", proxy)
 
 
 @attrs.frozen(eq=False)
 class _LimitedStore:
     _store: object
-    _owner: object  # the store itself, also in the proxy of its internals
     _config: OutboxRelayConfig
     _metrics: IEventMetrics
     _path: PublishPath
@@ -85,7 +84,7 @@ class _LimitedStore:
             running[call] = started
             activity.latest_at = started
             with watchdog().watching(
-                call.timeout.total_seconds(), lambda: self._on_timeout(name, call), self._owner
+                call.timeout.total_seconds(), lambda: self._on_timeout(name, call)
             ):
                 result = method(*args, **kwargs)
         finally:

@@ -24,19 +24,32 @@ _IDLE_SECONDS = 2.0
 OnOverdue = Callable[[], float | None]
 
 
+@attrs.frozen
+class DatabaseWait:
+    """Labels the watches that the health check reads.
+
+    Attributes:
+        database: Identifies the engine, together with its copies.
+        is_connect: Whether the block opens a connection, instead of running statements.
+    """
+
+    database: object
+    is_connect: bool
+
+
 @attrs.define(eq=False)
 class Watch:
     """Watches the block of a ``with`` statement; never calls back after the block has ended.
 
     Attributes:
-        store: The object whose database call the block is, if the health check covers it.
+        subject: What the block waits for, if the health check covers it.
         timeouts: How often the block has been found overdue.
     """
 
     watchdog: "Watchdog"
     seconds: float
     on_overdue: OnOverdue
-    store: object = None
+    subject: DatabaseWait | None = None
     started_at: float = 0.0
     timeouts: int = 0
     due_at: float | None = None
@@ -86,13 +99,15 @@ class Watchdog:
     def _reset(self) -> None:
         self._watches, self._is_running, self._lock = set(), False, threading.RLock()
 
-    def watching(self, seconds: float, on_overdue: OnOverdue, store: object = None) -> Watch:
+    def watching(
+        self, seconds: float, on_overdue: OnOverdue, subject: DatabaseWait | None = None
+    ) -> Watch:
         """Return a context manager that calls ``on_overdue`` if its block takes longer."""
-        return Watch(self, seconds, on_overdue, store)
+        return Watch(self, seconds, on_overdue, subject)
 
-    def calls_of(self, store: object) -> list[Watch]:
-        """Return the watches of a store's unfinished calls."""
-        return [watch for watch in self._watches.copy() if watch.store is store]
+    def watches_of(self, subject: DatabaseWait) -> list[Watch]:
+        """Return the watches of the unfinished blocks with this label."""
+        return [watch for watch in self._watches.copy() if watch.subject == subject]
 
     def add(self, watch: Watch, now: float) -> None:
         """Start checking a watch."""

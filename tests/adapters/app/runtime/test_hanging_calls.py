@@ -1,7 +1,8 @@
-"""A process is not live while one database call hangs, but stays live in an outage."""
+"""A process is not live while a connect hangs, but stays live in an outage and behind a lock."""
 
 import asyncio
 import datetime as dt
+import re
 import secrets
 import threading
 
@@ -16,6 +17,7 @@ from pragmatic_ddd.application.outbox.sending.timeouts import watchdog
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd_app.runtime.timer_loop import TimerLoop
 from pragmatic_ddd_sqlalchemy.connections import store_pool
+from pragmatic_ddd_sqlalchemy.connections.timeouts import Checkout
 from pragmatic_ddd_sqlalchemy.deliveries import transactions
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.inbox import transaction_watch
@@ -29,7 +31,9 @@ from tests.support.durable.service import (
     an_app,
     notes,
     on_postgresql,
+    on_servers,
     publish,
+    states,
 )
 from tests.support.tcp_gate import TcpGate
 from tests.support.waiting import eventually
@@ -59,10 +63,13 @@ def broker():
             client.delete(key)
 
 
+@on_postgresql
 @pytest.mark.service("redis")
 @pytest.mark.parametrize("role", ["consume", "relay", "write"])
 def test_it_is_not_live_until_a_hanging_connect_has_ended(new_engine, broker, role, monkeypatch):
     monkeypatch.setattr(transactions, "call_timeout", lambda _: dt.timedelta(milliseconds=50))
+    # These short timeouts would interrupt the start.
+    monkeypatch.setattr(Checkout, "interrupt", lambda _: False)
     may_connect = threading.Event()
     may_connect.set()
     test_thread = threading.current_thread()
@@ -74,8 +81,6 @@ def test_it_is_not_live_until_a_hanging_connect_has_ended(new_engine, broker, ro
 
     settings = {"outbox.store-timeout": "50ms", "durable.poll-interval": "50ms"}
     app = an_app(engine, settings, roles=role, **broker)
-    # SQLite stands in for a server, on which these short timeouts would interrupt the start.
-    app.store.internals.is_embedded = False
     app.subscriber("ship", event_type=Step)(lambda _: None)
     with app:
         eventually(lambda: app.health().is_ready)
@@ -244,6 +249,45 @@ def test_a_wait_for_sqlites_write_lock_is_not_a_stall(database, new_engine, capl
         writer.join()
 
     assert health.is_live, health
+
+
+@on_servers
+@pytest.mark.parametrize("table", ["outbox_message", "durable_delivery", "durable_queue"])
+def test_a_wait_for_a_table_lock_is_not_a_stall(database, new_engine, table, monkeypatch):
+    # As with mysqlclient, which hides its socket during a statement.
+    monkeypatch.setattr(Checkout, "interrupt", lambda _: False)
+    monkeypatch.setattr(transactions, "call_timeout", lambda _: dt.timedelta(milliseconds=50))
+    monkeypatch.setattr(heartbeat, "_stall_seconds", lambda _: 1)
+    settings = {"outbox.store-timeout": "50ms", "outbox.poll-interval": "50ms"}
+    app = an_app(new_engine(), settings)
+    app.subscriber("ship", event_type=Step)(lambda _: None)
+    is_postgresql = database.dialect.name == "postgresql"
+    lock = f"LOCK TABLE {table}" if is_postgresql else f"LOCK TABLES {table} WRITE"
+    dead_reports = []
+
+    def has_waited_long():
+        health = app.health()
+        if not health.is_live:
+            dead_reports.append(health)
+        waited = re.search(r"for (\d+) s", health.components["relay"].detail)
+        return waited and int(waited[1]) >= 2
+
+    with app:
+        eventually(lambda: app.health().is_ready, app.health)
+        writer = an_app(database, roles=[])
+        with database.connect() as backup:
+            if table == "outbox_message":
+                publish(writer, "a1")
+            backup.exec_driver_sql(lock)
+            try:
+                if table != "outbox_message":
+                    publish(writer, "a1")
+                eventually(has_waited_long, app.health)
+            finally:
+                backup.invalidate()
+        eventually(lambda: states(database) == [("DONE", 0)])
+
+    assert dead_reports == []
 
 
 @pytest.mark.slow

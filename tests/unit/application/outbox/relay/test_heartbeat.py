@@ -2,6 +2,7 @@
 
 import threading
 import time
+from collections import deque
 from types import SimpleNamespace
 
 import attrs
@@ -11,9 +12,8 @@ from pragmatic_ddd.application.outbox import OutboxRelay, OutboxRelayConfig
 from pragmatic_ddd.application.outbox.relay import heartbeat
 from pragmatic_ddd.application.outbox.relay.collaborators import RelayCollaborators
 from pragmatic_ddd.application.outbox.sending import ordered, results, store_calls
-from pragmatic_ddd.application.outbox.sending.timeouts import watchdog
+from pragmatic_ddd.application.outbox.sending.timeouts import DatabaseWait, watchdog
 from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError
-from pragmatic_ddd.ports.metrics import PublishPath
 from pragmatic_ddd.ports.outbox_copy import Copied
 from pragmatic_ddd.testing.faults import ScriptedPublisher, takes, unavailable, waits_for
 from pragmatic_ddd_local import CountingMetrics, InMemoryOutboxStore
@@ -209,7 +209,7 @@ def test_a_broker_outage_is_not_a_stall(clock, sleeps):
         stays_live(relay, clock, sleeps)
 
 
-def test_one_store_call_that_hangs_is_a_stall_until_it_ends():
+def test_a_store_call_that_cannot_be_interrupted_is_not_a_stall():
     gate = threading.Event()
 
     class Hanging(InMemoryOutboxStore):
@@ -219,7 +219,7 @@ def test_one_store_call_that_hangs_is_a_stall_until_it_ends():
 
     with a_relay(Hanging(), store_timeout=seconds(0.01)) as relay:
         try:
-            assert becomes(relay, "stalled: a database call has not returned") == (False, False)
+            assert becomes(relay, "waiting for the database for 1 s") == (True, False)
         finally:
             gate.set()
         assert becomes(relay, "running") == (True, True)
@@ -230,49 +230,71 @@ def test_one_store_call_that_hangs_is_a_stall_until_it_ends():
     [
         pytest.param(4, 121, True, id="hanging"),
         pytest.param(7, 119, False, id="within-the-stall-timeout"),
-        pytest.param(3, 200, False, id="ping-connect-and-release-time-out"),
+        pytest.param(3, 200, False, id="within-its-own-timeouts"),
         pytest.param(1, 3600, False, id="frozen-process"),
     ],
 )
-def test_a_call_must_outlast_the_stall_timeout_and_its_own(clock, timeouts, waited, is_stalled):
+def test_a_connect_must_outlast_the_stall_timeout_and_its_own(clock, timeouts, waited, is_stalled):
     config = OutboxRelayConfig()
-    store = object()
-    # The watchdog's thread uses the real clock, so only this test finds the call overdue.
-    call = watchdog().watching(3600, lambda: 3600, store)
+    store = a_store_with_a_database()
+    connect = a_wait_of(store, is_connect=True)
 
-    with call:
+    with connect:
         for _ in range(timeouts):
-            call.check(call.due_at)
-        clock.now = call.started_at + waited
+            connect.check(connect.due_at)
+        clock.now = connect.started_at + waited
 
-        assert bool(heartbeat.check_store_calls(config, store)) is is_stalled
-        assert heartbeat.check_store_calls(config, object()) is None
-
-
-def test_a_younger_call_does_not_hide_one_that_hangs(clock):
-    store = object()
-    old_call = watchdog().watching(3600, lambda: 3600, store)
-    young_call = watchdog().watching(3600, lambda: 3600, store)
-
-    with old_call, young_call:
-        for call in [old_call, young_call] * 4:
-            call.check(call.due_at)
-        clock.now = old_call.started_at + 150
-        young_call.started_at = clock.now - 60
-
-        stall = heartbeat.check_store_calls(OutboxRelayConfig(), store)
-
-    assert stall.detail.endswith("has not returned for 150 s")
+        assert bool(heartbeat.check_connects(config, store)) is is_stalled
+        assert heartbeat.check_connects(config, a_store_with_a_database()) is None
 
 
-def test_a_call_of_the_internals_counts_as_the_stores():
-    store = SimpleNamespace()
-    store.internals = SimpleNamespace(has_due_rows=lambda: watchdog().calls_of(store))
-    limited = store_calls.with_limits(
-        store, OutboxRelayConfig(), CountingMetrics(), PublishPath.RELAY
-    )
+def test_a_younger_connect_does_not_hide_one_that_hangs(clock):
+    store = a_store_with_a_database()
+    old_connect = a_wait_of(store, is_connect=True)
+    young_connect = a_wait_of(store, is_connect=True)
 
-    assert len(limited.internals.has_due_rows()) == 1
+    with old_connect, young_connect:
+        for connect in [old_connect, young_connect] * 4:
+            connect.check(connect.due_at)
+        clock.now = old_connect.started_at + 150
+        young_connect.started_at = clock.now - 60
+
+        stall = heartbeat.check_connects(OutboxRelayConfig(), store)
+
+    assert "has not returned for 150 s" in stall.detail
+
+
+def test_a_send_is_not_a_stall_while_it_waits_for_the_deliveries(clock):
+    store = a_store_with_a_database()
+    monitor = heartbeat.Heartbeat(OutboxRelayConfig(), SimpleNamespace(is_away=False), store)
+    monitor.round_ended()
+    batch = results.Batch([], deque(), 1, lambda: False)
+    monitor.add_batch(batch)
+    statement = a_wait_of(store, is_connect=False)
+
+    with statement:
+        batch.add_sender().call = (a_message("m1"), statement.started_at)
+        clock.now = statement.started_at + 600
+        during_the_lock = monitor.check()
+    clock.now += 1
+    just_after_it = monitor.check()
+    clock.now += 120
+    much_later = monitor.check()
+
+    assert (during_the_lock.is_live, during_the_lock.is_ready) == (True, False)
+    assert (just_after_it.is_live, much_later.is_live) == (True, False)
+
+
+def a_store_with_a_database():
+    internals = SimpleNamespace(claim_single=len, has_sendable=len, latest_topics=len)
+    internals.database = object()
+    return SimpleNamespace(internals=internals)
+
+
+def a_wait_of(store, *, is_connect):
+    """The watchdog's thread uses the real clock, so only the test finds this overdue."""
+    subject = DatabaseWait(store.internals.database, is_connect=is_connect)
+    return watchdog().watching(3600, lambda: 3600, subject)
 
 
 def test_a_store_that_fails_within_a_longer_store_timeout_is_not_a_stall(clock, sleeps):
