@@ -143,7 +143,7 @@ class DurableHandlers:
     def _begin(self, subscription: Subscription, begin: Callable[[], Work]) -> Work:
         work = begin()
         session: Any = getattr(work, "session", work)
-        session.info[CONNECTION_SLOT] = self.slots.slot(subscription.name)
+        session.info[CONNECTION_SLOT] = functools.partial(self.slots.slot, subscription.name)
         return work
 
     def _transaction(

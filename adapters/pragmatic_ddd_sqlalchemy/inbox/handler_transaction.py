@@ -15,9 +15,9 @@ handler call code that commits.
 A lazy mark may follow the handler's side effects. If it finds that the server has closed the pooled
 connection, or has none to spare, it is repeated on a new one, because a new attempt would repeat
 those effects. If it cannot connect at all, or only read, the next calls reserve a writable
-connection before their handler runs. A transaction still begins at the first use, as a handler may
-rely on that: it can prepare an ``after_begin`` listener, or outlast the server's timeout for idle
-transactions.
+connection before their handler runs, until the outage has ended. A transaction still begins at the
+first use, as a handler may rely on that: it can prepare an ``after_begin`` listener, or outlast the
+server's timeout for idle transactions.
 """
 
 import contextlib
@@ -50,7 +50,7 @@ from pragmatic_ddd_sqlalchemy.connections.rollbacks import (
     watch_errors,
 )
 from pragmatic_ddd_sqlalchemy.connections.shortages import shortage_of
-from pragmatic_ddd_sqlalchemy.connections.timeouts import InterruptibleConnections
+from pragmatic_ddd_sqlalchemy.connections.timeouts import InterruptibleConnections, opened_at
 from pragmatic_ddd_sqlalchemy.errors import (
     commit_translated,
     conflicts_translated,
@@ -97,7 +97,7 @@ WRITES = re.compile(
 
 # A key in ``Session.info``. The pytest plugin sets it on sessions whose commit is a savepoint.
 IN_TEST_TRANSACTION = "pragmatic_ddd.in_test_transaction"
-# Another key: a context manager that is held while the session has its connection.
+# Another key: a function that returns a context manager, which is held with the connection.
 CONNECTION_SLOT = "pragmatic_ddd.connection_slot"
 _GUARD = "pragmatic_ddd.inbox_guard"
 
@@ -192,7 +192,9 @@ class HandlerTransactions(Generic[WorkT]):
                     attempt += 1
                 elif self._outages.is_outage(error, watch, key):
                     if self.is_lazy and (watch.step is Step.CONNECT or is_read_only(cause)):
-                        self._failed_connects.note_failure()
+                        self._failed_connects.note_failure(
+                            key, has_called_handler=watch.has_called_handler
+                        )
                     raise unavailable(error).with_traceback(error.__traceback__) from cause
                 else:
                     raise
@@ -233,10 +235,11 @@ class HandlerTransactions(Generic[WorkT]):
                 bind = self._bind(session)
                 watch.connect(bind.engine)
                 if self.is_lazy:
-                    needs_reserve = self._failed_connects.must_connect_first()
+                    needs_reserve = self._failed_connects.must_connect_first(key)
                     if needs_reserve and isinstance(bind, sa.Engine):
-                        reserved = _reserve_connection(bind, self.table, guard, slots)
+                        reserved = self._reserve_connection(bind, key, guard, slots)
                     watch.start(Step.HANDLER)
+                    watch.has_called_handler = True
                     with on_first_use(session, connect, is_async=bind.dialect.is_async):
                         call_handler()
                 elif (skip_reason := connect()) is not None:
@@ -247,6 +250,34 @@ class HandlerTransactions(Generic[WorkT]):
                 return None
             finally:
                 watch.start_rollback()
+
+    def _reserve_connection(
+        self, engine: sa.Engine, key: tuple[str, ...], guard: "_Guard", slots: contextlib.ExitStack
+    ) -> contextlib.ExitStack | None:
+        """Hold an idle connection until the result or ``slots`` is closed.
+
+        If the connection shows that the outage has ended, hold nothing and return ``None``.
+        """
+        new_slot = guard.session.info.get(CONNECTION_SLOT)
+        held = slots.enter_context(contextlib.ExitStack())
+        with guard.timeout_paused():
+            _take_slot(guard, held)
+            guard.watch.start(Step.CONNECT)
+            reserved = held.enter_context(contextlib.ExitStack())
+            with translated(), _wrapping_driver_errors(engine):
+                connection = reserved.enter_context(engine.connect())
+            with translated(connection):
+                _check_writable(connection, self.table)
+            self._failed_connects.note_writable(opened_at(connection))
+            if not self._failed_connects.must_connect_first(key):
+                held.close()  # otherwise, a long call would keep the others from starting
+                guard.session.info[CONNECTION_SLOT] = new_slot
+                return None
+            reserved.enter_context(detached_on_abandon(connection, guard.call))
+        pool = engine.pool
+        if isinstance(pool, sa.QueuePool) and pool.checkedout() == capacity_of(engine):
+            reserved.close()  # the handler may need the last one for a session of its own
+        return reserved
 
     def _bind(self, session: Session) -> sa.Engine | sa.Connection:
         if session.twophase:
@@ -361,28 +392,9 @@ class HandlerTransactions(Generic[WorkT]):
 
 
 def _take_slot(guard: "_Guard", slots: contextlib.ExitStack) -> None:
-    if (slot := guard.session.info.pop(CONNECTION_SLOT, None)) is not None:
+    if (new_slot := guard.session.info.pop(CONNECTION_SLOT, None)) is not None:
         guard.watch.start(Step.HANDLER)  # waiting for other handlers has no time limit
-        slots.enter_context(slot)
-
-
-def _reserve_connection(
-    engine: sa.Engine, table: sa.Table, guard: "_Guard", slots: contextlib.ExitStack
-) -> contextlib.ExitStack:
-    """Hold an idle connection until the result or ``slots`` is closed."""
-    with guard.timeout_paused():
-        _take_slot(guard, slots)
-        guard.watch.start(Step.CONNECT)
-        reserved = slots.enter_context(contextlib.ExitStack())
-        with translated(), _wrapping_driver_errors(engine):
-            connection = reserved.enter_context(engine.connect())
-        with translated(connection):
-            _check_writable(connection, table)
-        reserved.enter_context(detached_on_abandon(connection, guard.call))
-    pool = engine.pool
-    if isinstance(pool, sa.QueuePool) and pool.checkedout() == capacity_of(engine):
-        reserved.close()  # the handler may need the last one for a session of its own
-    return reserved
+        slots.enter_context(new_slot())
 
 
 def _check_writable(connection: sa.Connection, table: sa.Table) -> None:

@@ -10,8 +10,8 @@ a real outage, the next delivery does not get as far as the handler, or its COMM
 full.
 """
 
-import math
-from collections import deque
+import threading
+from collections import Counter, deque
 from time import monotonic
 
 import attrs
@@ -31,12 +31,13 @@ from pragmatic_ddd_sqlalchemy.errors import (
     is_storage_failure,
 )
 from pragmatic_ddd_sqlalchemy.inbox.transaction_watch import Step, TransactionWatch
+from pragmatic_ddd_sqlalchemy.primitives.error_origins import is_from_other_code
 from pragmatic_ddd_sqlalchemy.primitives.error_types import also_matching
 
 _MAX_OUTAGES_PER_EVENT = 2
 _MAX_TRACKED_OUTAGES = 10_000
-# Twice the longest delay of a retry in an outage, so that each failed retry extends it in time.
-_CONNECT_FIRST_SECONDS = 60.0
+# Without a failure for this long, even a connection from before the outage shows that it has ended.
+_QUIET_SECONDS = 5.0
 
 
 @attrs.frozen(eq=False)
@@ -54,7 +55,8 @@ class OutageClassifier:
         if watch.step is Step.BIND:
             return False
         if watch.step is Step.CONNECT:  # async drivers and connectors raise any class
-            return isinstance(error, OutboxStoreError) or not isinstance(error, PragmaticError)
+            is_rejection = isinstance(error, PragmaticError) or is_from_other_code(error)
+            return isinstance(error, OutboxStoreError) or not is_rejection
         if watch.step in (Step.AFTER_BEGIN, Step.MARK):
             is_rejected = is_invalid_value if watch.step is Step.MARK else is_permanent
             return watch.is_lost or (isinstance(cause, DBAPIError) and not is_rejected(cause))
@@ -72,19 +74,39 @@ class OutageClassifier:
 class FailedConnects:
     """Decides when lazy calls connect first, so that no outage keeps repeating their side effects.
 
-    They do until no connect has failed for a while. A success proves nothing, because the pool may
-    still have connections for some calls while the server refuses new ones. Thread-safe.
+    After a failure, all calls do, until one gets a writable connection that was opened since. An
+    older one may have survived while the server refuses new ones, so it counts only after a quiet
+    period. A flapping server ends and restarts this many times, so an event that has twice been
+    left without a connection always connects first. Thread-safe.
     """
 
-    _failed_at: float = attrs.field(default=-math.inf, init=False)
+    _failed_at: float | None = attrs.field(default=None, init=False)
+    # By an event's key, how often its handler has been called in vain. The oldest is forgotten.
+    _wasted_calls: Counter[tuple[str, ...]] = attrs.field(factory=Counter, init=False)
+    _lock: threading.Lock = attrs.field(factory=threading.Lock, init=False)
 
-    def must_connect_first(self) -> bool:
-        """Return whether a call needs a connection before its handler runs."""
-        return monotonic() - self._failed_at < _CONNECT_FIRST_SECONDS
+    def must_connect_first(self, key: tuple[str, ...]) -> bool:
+        """Return whether the call for this event needs a connection before its handler runs."""
+        wasted_calls = self._wasted_calls.get(key, 0)
+        return self._failed_at is not None or wasted_calls >= _MAX_OUTAGES_PER_EVENT
 
-    def note_failure(self) -> None:
-        """Note that a call could not connect."""
-        self._failed_at = monotonic()
+    def note_failure(self, key: tuple[str, ...], *, has_called_handler: bool) -> None:
+        """Note that the call for this event could not connect."""
+        with self._lock:
+            self._failed_at = monotonic()
+            if has_called_handler:
+                self._wasted_calls[key] += 1
+            if len(self._wasted_calls) > _MAX_TRACKED_OUTAGES:
+                del self._wasted_calls[next(iter(self._wasted_calls))]
+
+    def note_writable(self, opened_at: float) -> None:
+        """Note that a call has a writable connection, which was opened at that monotonic time."""
+        with self._lock:
+            failed_at = self._failed_at
+            if failed_at is None:
+                return
+            if opened_at > failed_at or monotonic() - failed_at > _QUIET_SECONDS:
+                self._failed_at = None
 
 
 def unavailable(error: Exception) -> InboxUnavailableError:

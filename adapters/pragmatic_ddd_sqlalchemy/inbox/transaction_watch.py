@@ -61,11 +61,13 @@ class TransactionWatch:
     Attributes:
         connections: By engine, the record of lost connections that all transactions share.
         step: The last step that was started, other than the rollback.
+        has_called_handler: Whether a lazy transaction has got as far as its handler.
         is_lost: After the block, whether the connection was lost.
     """
 
     connections: dict[sa.Dialect, InterruptibleConnections]
     step: Step = Step.BIND
+    has_called_handler: bool = False
     is_lost: bool = False
     # The step that is running, and its start time. Replaced as a whole.
     _running: tuple[Step, float] = (Step.BIND, 0.0)

@@ -100,6 +100,10 @@ PRIVATE_NAMES = (
     "Pool._return_conn",
     "Pool._invalidate",
     "Pool._max_overflow",
+    # Their frames show whether an error comes from a new connection, or from a checkout listener.
+    "pool._ConnectionRecord._ConnectionRecord__connect",
+    "event.attr._CompoundListener.__call__",
+    "event.attr._EmptyListener.__call__",
     # It gives the isolation level that was passed to create_engine.
     "Dialect._on_connect_isolation_level",
     # They support engines from execution_options(), and sessions with several binds.

@@ -4,18 +4,27 @@ The class does not say. SQLAlchemy wraps only DB-API errors, so a timeout of asy
 of the application's HTTP client. Unlike a listener, a traceback needs no set-up on the engine.
 """
 
+import itertools
 import re
 import traceback
+from types import FrameType
 
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 
+from pragmatic_ddd.application.events.handler_errors import has_passed_signal_handler
 from pragmatic_ddd.errors import InfrastructureError, OutboxStoreError, PragmaticError
 
 # Qualified names of SQLAlchemy's public methods. The listeners of a commit run before these.
 _COMMIT = re.compile(r"\w*Dialect\w*\.do_commit(_twophase)?")
 _COMMIT_WITH_LISTENERS = re.compile(r"Transaction\.commit")
 _DRIVER_CALL = re.compile(r"\w*Dialect\w*\.do_\w+|Engine\.raw_connection")
-_CONNECT = re.compile(r"Engine\.raw_connection")
+_CHECKOUT = re.compile(r"Engine\.raw_connection")
+# Private ones. The first calls the driver or a connector, and the ``connect`` listeners.
+_CONNECT = re.compile(r"_ConnectionRecord\.__connect")
+_DISPATCH = re.compile(r"_\w*Listener\.__call__")
+
+# The adapters of async drivers, and the one sync driver that does not wrap all errors of a socket.
+_DRIVER_MODULES = ("sqlalchemy.connectors.", "sqlalchemy.dialects.", "pg8000.")
 
 
 def is_from_commit(error: BaseException) -> bool:
@@ -31,8 +40,26 @@ def is_from_commit(error: BaseException) -> bool:
 def is_unwrapped_driver_error(error: BaseException) -> bool:
     """Return whether a connection has failed with an error that SQLAlchemy does not wrap."""
     if is_network_error(error):
-        return _has_passed(error, _DRIVER_CALL)
-    return _is_from_connector(error)
+        is_from_connection = _has_passed(error, _DRIVER_CALL)
+    else:
+        is_from_connection = _is_from_connector(error)
+    return is_from_connection and not is_from_other_code(error)
+
+
+def is_from_other_code(error: BaseException) -> bool:
+    """Return whether a signal handler or a ``checkout`` listener has raised an error of its own."""
+    if isinstance(error, SQLAlchemyError):
+        return False
+    if has_passed_signal_handler(error):
+        return True
+    frames = _frames_of(error)
+    # Only these, because the checkout itself may have begun in a listener of the session.
+    in_checkout = list(itertools.dropwhile(lambda frame: not _is_in(frame, _CHECKOUT), frames))
+    is_in_listener = any(_is_in(frame, _DISPATCH) for frame in in_checkout)
+    is_connecting = any(_is_in(frame, _CONNECT) for frame in in_checkout)
+    modules = [frame.f_globals.get("__name__", "") for frame in in_checkout]
+    is_in_driver = any(module.startswith(_DRIVER_MODULES) for module in modules)
+    return is_in_listener and not (is_connecting or is_in_driver)
 
 
 def is_network_error(error: BaseException) -> bool:
@@ -50,9 +77,17 @@ def _is_from_connector(error: BaseException) -> bool:
         return False
     if isinstance(error, PragmaticError) and not isinstance(error, InfrastructureError):
         return False  # a listener of the pool has rejected the configuration or the caller
-    return _has_passed(error, _CONNECT)
+    return _has_passed(error, _CHECKOUT)
 
 
 def _has_passed(error: BaseException | None, method: re.Pattern[str]) -> bool:
-    frames = traceback.walk_tb(None if error is None else error.__traceback__)
-    return any(method.fullmatch(frame.f_code.co_qualname) for frame, _ in frames)
+    return any(_is_in(frame, method) for frame in _frames_of(error))
+
+
+def _frames_of(error: BaseException | None) -> list[FrameType]:
+    entries = traceback.walk_tb(None if error is None else error.__traceback__)
+    return [frame for frame, _ in entries]
+
+
+def _is_in(frame: FrameType, method: re.Pattern[str]) -> bool:
+    return method.fullmatch(frame.f_code.co_qualname) is not None

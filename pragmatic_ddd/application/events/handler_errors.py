@@ -49,8 +49,17 @@ def is_from_signal(error: BaseException) -> bool:
     """
     if isinstance(error, Exception) or not in_main_thread():
         return False
-    handlers = [signal.getsignal(number) for number in signal.valid_signals()]
-    if isinstance(error, KeyboardInterrupt) and signal.default_int_handler in handlers:
+    if isinstance(error, KeyboardInterrupt) and signal.default_int_handler in _signal_handlers():
         return True
-    codes = {getattr(getattr(handler, "func", handler), "__code__", None) for handler in handlers}
+    return has_passed_signal_handler(error)
+
+
+def has_passed_signal_handler(error: BaseException) -> bool:
+    """Return whether the error's traceback has a frame of an installed signal handler."""
+    functions = [getattr(handler, "func", handler) for handler in _signal_handlers()]
+    codes = {getattr(function, "__code__", None) for function in functions}
     return any(frame.f_code in codes for frame, _ in traceback.walk_tb(error.__traceback__))
+
+
+def _signal_handlers() -> list[object]:
+    return [signal.getsignal(number) for number in signal.valid_signals()]

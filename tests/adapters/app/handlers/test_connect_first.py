@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import threading
+from types import SimpleNamespace
 
 import attrs
 import pytest
@@ -16,6 +17,7 @@ from pragmatic_ddd.application.durable.calls import current_call
 from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.errors import InboxUnavailableError
 from pragmatic_ddd_app import AsyncUnitOfWork, Retry, SessionScope
+from pragmatic_ddd_sqlalchemy.connections import timeouts
 from pragmatic_ddd_sqlalchemy.inbox import outages
 from pragmatic_ddd_sqlalchemy.inbox.handler_transaction import CONNECTION_SLOT, HandlerTransactions
 from tests.adapters.app.handlers.test_handler_timeouts import has_abandoned_handler
@@ -59,6 +61,15 @@ class Refusals:
 @pytest.fixture(autouse=True)
 def short_backoff(monkeypatch):
     monkeypatch.setattr(failure_policy, "WAIT_BACKOFF", Backoff(base=MILLISECOND, cap=MILLISECOND))
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    """Stands still unless a test advances it, so that no connection is newer than a failure."""
+    clock = SimpleNamespace(now=0.0)
+    monkeypatch.setattr(outages, "monotonic", lambda: clock.now)
+    monkeypatch.setattr(timeouts, "monotonic", lambda: clock.now)
+    return clock
 
 
 @on_postgresql
@@ -128,7 +139,7 @@ def test_a_side_effect_of_an_async_handler_is_repeated_once(database, shape):
 
 
 @on_postgresql
-def test_a_hung_handler_frees_its_reserved_connection(new_engine, database, time_out, wake):
+def test_a_hung_handler_frees_its_reserved_connection(new_engine, database, time_out, wake, clock):
     engine = new_engine(pool_size=2, max_overflow=0)
     refusals = Refusals(1)
     sa.event.listen(engine, "do_connect", refusals)
@@ -215,25 +226,88 @@ class LazyCalls:
 
 
 @pytest.fixture
-def calls(new_engine):
+def calls(new_engine, clock):
     return LazyCalls(new_engine(pool_size=2, max_overflow=0, pool_timeout=1))
 
 
+@on_servers
+def test_a_new_connection_ends_the_reservations(calls, clock):
+    calls.fail_to_connect("failed", "held back")
+    clock.now += 1
+
+    calls.run("failed")
+    calls.run("next")
+
+    assert calls.checked_out == [("failed", 0), ("failed", 0), ("next", 0)]
+
+
 @on_postgresql
-def test_handlers_connect_lazily_again_once_no_retry_can_still_fail(calls, monkeypatch):
-    now = 0
-    monkeypatch.setattr(outages, "monotonic", lambda: now)
+def test_surviving_connections_end_them_five_seconds_after_the_last_failure(calls, clock):
+    calls.run("before the outage")
+    calls.is_refusing.set()
+    calls.checked_out.clear()
+    for failed_at in (1, 5):
+        clock.now = failed_at
+        with calls.engine.connect(), pytest.raises(InboxUnavailableError):
+            calls.run("failed")
+
+    clock.now = 9
+    calls.run("first")
+    clock.now = 11
+    calls.run("second")
+
+    # The handler that failed has seen the connection that this test held.
+    assert calls.checked_out == [("failed", 1), ("first", 1), ("second", 0)]
+
+
+@on_postgresql
+def test_time_alone_does_not_end_them(calls, clock):
     calls.fail_to_connect("failed")
-    now = 50
+    clock.now += 3600
+
     calls.fail_to_connect("held back")
 
-    now = 109
-    calls.run("first")
-    calls.run("second")
-    now = 111
-    calls.run("third")
+    assert calls.checked_out == [("failed", 0)]
 
-    assert calls.checked_out == [("failed", 0), ("first", 1), ("second", 1), ("third", 0)]
+
+@on_postgresql
+def test_a_flapping_server_repeats_the_side_effect_of_an_event_only_twice(calls, clock):
+    for _ in range(5):
+        calls.fail_to_connect("unlucky")
+        clock.now += 1
+        calls.run("neighbor")
+    calls.run("unlucky")
+
+    assert [count for event, count in calls.checked_out if event == "unlucky"] == [0, 0, 1]
+    assert calls.checked_out.count(("neighbor", 0)) == 5
+
+
+@on_postgresql
+def test_a_subscriber_returns_to_its_concurrency_with_a_small_pool(new_engine, database):
+    engine = new_engine(pool_size=3, max_overflow=0)
+    refusals = Refusals(0)
+    sa.event.listen(engine, "do_connect", refusals)
+    app = an_app(engine)
+    all_running = threading.Barrier(8, timeout=PATIENCE.total_seconds())
+    has_failed = threading.Event()
+
+    @app.subscriber("webhooks", concurrency=8, retry=ONCE)
+    def call_partner(event: Step, session: orm.Session):
+        if event.label != "a1":
+            all_running.wait()
+        elif not has_failed.is_set():
+            has_failed.set()
+            refusals.remaining = 1
+            engine.dispose()
+        session.add(Note(label=event.label))
+
+    with app:
+        publish(an_app(database), "a1")
+        eventually(lambda: notes(database) == ["a1"])
+        publish(an_app(database), "b1 c1 d1 e1 f1 g1 h1 i1")
+        eventually(lambda: states(database) == [("DONE", 0)] * 9, lambda: states(database))
+
+    assert refusals.remaining == 0
 
 
 @on_postgresql
@@ -276,7 +350,7 @@ def test_a_handler_that_fails_returns_its_reserved_connection(calls):
 
 
 @on_postgresql
-def test_a_handler_can_use_the_last_connection_for_a_session_of_its_own(new_engine):
+def test_a_handler_can_use_the_last_connection_for_a_session_of_its_own(new_engine, clock):
     calls = LazyCalls(new_engine(pool_size=1, max_overflow=0, pool_timeout=1))
     found = []
 
@@ -309,7 +383,7 @@ def test_a_handler_is_not_called_again_while_its_connections_are_read_only(calls
 
 
 @on_postgresql
-def test_other_errors_of_the_trial_write_do_not_keep_a_handler_waiting(new_engine):
+def test_other_errors_of_the_trial_write_do_not_keep_a_handler_waiting(new_engine, clock):
     calls = LazyCalls(new_engine(connect_args={"options": "-c search_path=elsewhere"}))
 
     @sa.event.listens_for(calls.sessions, "after_begin")
@@ -350,11 +424,30 @@ def test_a_call_takes_its_slot_first_and_holds_one_connection(calls):
         counts.append(calls.engine.pool.checkedout())
 
     calls.fail_to_connect("event")
-    calls.sessions.configure(info={CONNECTION_SLOT: slot()})
+    calls.sessions.configure(info={CONNECTION_SLOT: slot})
 
     calls.run("event", use)
 
     assert counts == [0, 1]
+
+
+@on_postgresql
+def test_the_call_that_ends_an_outage_takes_its_slot_again_at_the_first_use(calls, clock):
+    steps = []
+
+    @contextlib.contextmanager
+    def slot():
+        steps.append("taken")
+        yield
+        steps.append("released")
+
+    calls.fail_to_connect("event")
+    calls.sessions.configure(info={CONNECTION_SLOT: slot})
+    clock.now += 1
+
+    calls.run("event", lambda _: steps.append("handler"))
+
+    assert steps == ["taken", "released", "handler", "taken", "released"]
 
 
 @on_postgresql

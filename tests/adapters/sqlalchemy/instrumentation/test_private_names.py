@@ -64,8 +64,10 @@ def samples():
             "SessionTransaction": session.get_transaction(),
             "TypeEngine": sa.Text(),
             "UOWTransaction": flushes[0],
+            "event": sa.event,
             "instance": order,
             "orm": orm,
+            "pool": sa.pool,
             "sql": sa.sql,
             "util": sa.util,
         }
