@@ -106,7 +106,7 @@ class Lifecycle:
         """Open a block. The first one starts the application."""
         if loop is None and self.wiring.async_engine is not None:
             raise TypeError(
-                "the engine is async: use `async with app`, app.lifespan or app.run() to start it"
+                "the engine is async: use `async with app.lifespan()` or app.run() to start it"
             )
         messaging, taken = self.wiring.messaging, self.wiring.roles
         if roles is not None:
@@ -181,7 +181,9 @@ class Lifecycle:
     ) -> None:
         """Call ``run_until_signal`` on a new event loop."""
         if running_loop() is not None:
-            raise RuntimeError("run() starts an event loop: in a coroutine, use `async with app`")
+            raise RuntimeError(
+                "run() starts an event loop: in a coroutine, use `async with app.lifespan()`"
+            )
         with ChildSignalReset(), health_server as serve:
             main = self.run_until_signal(new_lifespan(), serve)
             run_main(main, self.may_hang_at_exit)

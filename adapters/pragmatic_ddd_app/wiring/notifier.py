@@ -68,7 +68,7 @@ class CommitNotifier:
         if self.expects_start and not is_flask_test_or_command():
             self._misuse.once("application-not-started", os.getpid()).warn(
                 "events were stored, but the application is not running in this process, so they "
-                "wait for a relay: start it with `with app`, `async with app` or app.lifespan (in "
+                "wait for a relay: start it with `with app` or `async with app.lifespan()` (in "
                 "a forking server, after the fork), or pass roles=[] if another process publishes "
                 "them"
             )
