@@ -7,8 +7,7 @@ Component:
         exceeds ``outbox.store-timeout``, or in a broker outage. The relay notices the start and the
         end of an outage only when it has an event to send.
     destination: It is not ready while the outbox sends elsewhere, and is listed only then.
-    database: It is not live while one of the library's own database calls hangs, and is listed
-        only then.
+    database: It is not live while a new database connection hangs, and is listed only then.
     confirmation: It exists with change data capture. It is not ready before its first round, or
         while Kafka Connect, the connector or the database is down.
     subscribers, timers: They exist in a durable application, and are not ready while the database
@@ -22,12 +21,11 @@ The relay is also not live if it makes no progress, or one send hangs, for ``out
 timeout above their longest duration. The eager publisher's sends are not checked, because the relay
 sends what it leaves.
 
-A database call hangs once it has outlasted both ``outbox.stall-timeout`` and four times its own
-timeout. That is ``outbox.store-timeout``, which doubles up to the lease after a call has timed out,
-or half of ``durable.lease`` for subscribers and timers. Opening a new connection for a handler's
-session counts too, with a timeout of 10 s. Calls that fail or time out are an outage, in which the
-process stays live. A handler's statements, its wait for a pooled connection and the wait for
-notifications do not count. Nor do calls to SQLite, whose wait for the write lock ends by itself.
+A new connection hangs once its connect has outlasted both ``outbox.stall-timeout`` and four times
+its own timeout. That is ``outbox.store-timeout``, which doubles up to the lease after a call has
+timed out, half of ``durable.lease`` for subscribers and timers, or 10 s for a handler's session.
+Connects that fail or time out are an outage, in which the process stays live. It also stays live
+while the library waits for a lock, a statement or a pooled connection.
 
 ``subscribers`` is not live while more than ``durable.max-abandoned-handlers`` handlers are still
 running after their timeout or a skip, or if the event loop's thread pool then stays full for a

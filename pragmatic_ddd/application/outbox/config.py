@@ -105,10 +105,10 @@ class OutboxRelayConfig:
             another thread continues with them; the send itself is not cancelled.
         store_timeout: How long a call to the store may take before its connection is replaced. If
             it is not set, it is a quarter of the lease, but at least 2 s.
-        stall_timeout: How long the relay may make no progress, or one send or store call may take,
-            before the process is not live. A store call gets at least four times its own timeout.
-            If it is not set, it is twice the lease. Must exceed the event manager's
-            ``longest_call``.
+        stall_timeout: How long the relay may make no progress, or one send or new database
+            connection may take, before the process is not live. A connection gets at least four
+            times its own timeout. If it is not set, it is twice the lease. Must exceed the event
+            manager's ``longest_call``.
         backoff_base: The delay after the first failure. It doubles with each further failure, and
             jitter subtracts up to half.
         backoff_cap: The maximum delay between two attempts.

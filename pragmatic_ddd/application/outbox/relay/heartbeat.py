@@ -135,7 +135,7 @@ def check_connects(config: OutboxRelayConfig, store: object) -> ComponentHealth 
     if longest <= _stall_seconds(config):
         return None
     return ComponentHealth.not_live(
-        f"stalled: a database call has not returned for {longest:.0f} s, while connecting"
+        f"stalled: a database call has not returned for {longest:.0f} s while connecting"
     )
 
 
