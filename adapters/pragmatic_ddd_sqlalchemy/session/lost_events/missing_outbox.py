@@ -1,18 +1,25 @@
-"""Detects a process without any outbox that commits aggregates to a database that has one.
+"""Detects a commit of aggregates to a database whose outbox table the process does not know.
 
-A script that imports only the models is such a process. Its program may take the events itself,
-even after the commit, so they count as lost only when their aggregate is freed or the process ends.
+Either the process has no outbox, like a script that imports only the models, or its outboxes are on
+other engines. Its program may take the events itself, even after the commit, so they count as lost
+only when their aggregate is freed or the process ends. A database with the same name as an outbox's
+is probably that one under another address, and is reported at once, as in ``unattached_sessions``.
 
-This misses an outbox table with another name, an aggregate that is merged or saved in bulk, and a
-session whose connection commits in its place.
+A session that joins a connection's transaction is checked only when that connection commits, so a
+test that rolls it back gets no warning and no query.
+
+This misses an outbox table with another name, an aggregate that is merged or saved in bulk, a
+session that joins a savepoint, and one whose connection commits in its place.
 
 The first ``collect_event`` imports this module, so it imports the backends only at a commit.
 """
 
 import contextlib
 import logging
+import sys
 import weakref
 from collections import deque
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import attrs
@@ -30,11 +37,13 @@ _logger = logging.getLogger(__name__)
 # A finalizer holds the events, and a deferred event holds its aggregate, which is then not freed.
 _MAX_FINALIZERS = 32
 
+_Transaction = SessionTransaction | sa.RootTransaction
+
 # Whether an engine has an outbox table, and no warning yet. Its dialect stands for the engine.
 _is_warning_due: "weakref.WeakKeyDictionary[sa.Dialect, bool]" = weakref.WeakKeyDictionary()
-_watched_sessions: "weakref.WeakSet[Session]" = weakref.WeakSet()
+_watched: "weakref.WeakSet[Session | sa.Connection]" = weakref.WeakSet()
 # A rollback needs no listener, because its samples are freed with its transaction or savepoint.
-_samples: "weakref.WeakKeyDictionary[SessionTransaction, dict[Mapper[Any], _Sample]]" = (
+_samples: "weakref.WeakKeyDictionary[_Transaction, dict[Mapper[Any], _Sample]]" = (
     weakref.WeakKeyDictionary()
 )
 _finalizers: "deque[weakref.finalize[..., AggregateRoot]]" = deque()
@@ -57,14 +66,14 @@ def watch(aggregate: AggregateRoot) -> None:
     """Watch an aggregate in a session. It has events, or is about to collect one."""
     state = instance_state(aggregate)
     session = state.session
-    if session is None or outboxes or session.info.get(HANDLES_EVENTS):
+    if session is None or hasattr(session, "outbox_work") or session.info.get(HANDLES_EVENTS):
         return
     transaction = _innermost_transaction(session)
     # A session is inactive while its after_commit listeners run, when adding one would fail.
     if transaction is None or not session.is_active:
         return
-    if session not in _watched_sessions:
-        _watched_sessions.add(session)
+    if session not in _watched:
+        _watched.add(session)
         add_listener(session, "after_commit", _note_commit)
     _keep(transaction, state.mapper, _Sample(weakref.ref(aggregate), aggregate.triggered_events))
 
@@ -73,7 +82,7 @@ def _innermost_transaction(session: Session) -> SessionTransaction | None:
     return session.get_nested_transaction() or session.get_transaction()
 
 
-def _keep(transaction: SessionTransaction, mapper: Mapper[Any], sample: _Sample) -> None:
+def _keep(transaction: _Transaction, mapper: Mapper[Any], sample: _Sample) -> None:
     samples = _samples.setdefault(transaction, {})
     if mapper not in samples or not samples[mapper].events:
         samples[mapper] = sample
@@ -87,31 +96,79 @@ def _note_commit(session: Session) -> None:
         if transaction.parent is not None:
             _keep(transaction.parent, mapper, sample)
         elif sample.events:
-            try:
-                _check(transaction, mapper, sample)
-            except Exception:  # the program has committed, and must not fail because of a warning
-                _logger.debug("cannot look for an outbox table", exc_info=True)
+            with _logging_errors():
+                _check_or_postpone(transaction, mapper, sample)
 
 
-def _check(transaction: SessionTransaction, mapper: Mapper[Any], sample: _Sample) -> None:
-    session = transaction.session
-    bind = session.get_bind(mapper=mapper)
-    is_joined = isinstance(bind, sa.Connection) and bind.in_transaction()
-    if is_joined and session.join_transaction_mode == "create_savepoint":
-        return  # the usual test fixture, which rolls back the outer transaction
-    # The committed transaction still holds its connection. Another could mean waiting for the pool.
-    held = transaction._connections.get(bind)  # noqa: SLF001  # the public method rejects this state
-    if bind.dialect not in _is_warning_due and held is not None:
-        _is_warning_due[bind.dialect] = False  # a failed check is not repeated
-        _is_warning_due[bind.dialect] = _has_outbox_table(held[0])
-    if not _is_warning_due.get(bind.dialect):
+def _note_connection_commit(connection: sa.Connection) -> None:
+    root = connection.get_transaction()
+    if root is None:
+        return
+    for mapper, sample in _samples.pop(root, {}).items():
+        if sample.events:  # a hand-wired unit of work has taken them by now
+            with _logging_errors():
+                _check(connection.engine, connection, mapper, sample)
+
+
+@contextlib.contextmanager
+def _logging_errors() -> Iterator[None]:
+    try:
+        yield
+    except Exception:  # the program's commit must not fail because of a warning
+        _logger.debug("cannot look for an outbox table", exc_info=True)
+
+
+def _check_or_postpone(
+    transaction: SessionTransaction, mapper: Mapper[Any], sample: _Sample
+) -> None:
+    bind = transaction.session.get_bind(mapper=mapper)
+    if _has_known_outbox(bind.engine) or _is_migrating():
+        return
+    if not isinstance(bind, sa.Connection) or (root := bind.get_transaction()) is None:
+        # The committed transaction still holds its connection. Another could wait for the pool.
+        held = transaction._connections.get(bind)  # noqa: SLF001  # the public method rejects this state
+        _check(bind.engine, None if held is None else held[0], mapper, sample)
+    elif not bind.in_nested_transaction():  # the root's commit would not show a savepoint's outcome
+        _keep(root, mapper, sample)
+        if bind not in _watched:
+            _watched.add(bind)
+            add_listener(bind, "commit", _note_connection_commit)
+
+
+def _has_known_outbox(engine: sa.Engine) -> bool:
+    """Return whether ``unattached_sessions`` checks the commits of this engine."""
+    from pragmatic_ddd_sqlalchemy.session.lost_events.reports import strictness_of
+
+    return strictness_of(engine) is not None
+
+
+def _is_migrating() -> bool:
+    """Return whether an Alembic revision is running. The rows that it seeds need no events."""
+    operations = sys.modules.get("alembic.op")
+    try:
+        return operations is not None and operations.get_context() is not None
+    except (NameError, AttributeError):  # before the first migration, and after it
+        return False
+
+
+def _check(
+    engine: sa.Engine, connection: sa.Connection | None, mapper: Mapper[Any], sample: _Sample
+) -> None:
+    from pragmatic_ddd_sqlalchemy.session.lost_events.reports import has_name_of_known_database
+
+    dialect = engine.dialect
+    if dialect not in _is_warning_due and connection is not None:
+        _is_warning_due[dialect] = False  # a failed check is not repeated
+        _is_warning_due[dialect] = _has_outbox_table(connection)
+    if not _is_warning_due.get(dialect):
         return
     aggregate = sample.aggregate()
-    report_arguments = (bind.dialect, mapper.class_.__qualname__, sample.events)
-    if aggregate is None:
-        _report(*report_arguments)
+    report = _report_unknown_engine if outboxes else _report_no_application
+    arguments = (report, dialect, mapper.class_.__qualname__, sample.events)
+    if aggregate is None or has_name_of_known_database(engine):
+        _report_if_lost(*arguments)
         return
-    _finalizers.append(weakref.finalize(aggregate, _report, *report_arguments))
+    _finalizers.append(weakref.finalize(aggregate, _report_if_lost, *arguments))
     if len(_finalizers) > _MAX_FINALIZERS:
         _finalizers.popleft().detach()
 
@@ -133,13 +190,32 @@ def _has_outbox_table(connection: sa.Connection) -> bool:
         return has_tables([outbox_message], connection)
 
 
-def _report(dialect: sa.Dialect, class_name: str, events: TriggeredEvents) -> None:
+def _report_if_lost(
+    report: Callable[[str], None], dialect: sa.Dialect, class_name: str, events: TriggeredEvents
+) -> None:
     if events and _is_warning_due[dialect]:
         _is_warning_due[dialect] = False
-        misuse.always("application-not-created").warn(
-            "a commit has not stored the events of %s, although its database has an outbox table: "
-            "import the module that creates the Application before you open a session, and use "
-            "its engine. To discard events on purpose, create the session with info={%r: True}",
-            class_name,
-            HANDLES_EVENTS,
-        )
+        report(class_name)
+
+
+def _report_no_application(class_name: str) -> None:
+    misuse.always("application-not-created").warn(
+        "a commit has not stored the events of %s, although its database has an outbox table: "
+        "import the module that creates the Application before you open a session, and use "
+        "its engine. To discard events on purpose, create the session with info={%r: True}",
+        class_name,
+        HANDLES_EVENTS,
+    )
+
+
+def _report_unknown_engine(class_name: str) -> None:
+    # Not for each engine, because a test suite may create one for each test.
+    misuse.once("unknown-engine").warn(
+        "a commit has not stored the events of %s, because the application does not know the "
+        "session's engine, although its database has an outbox table: use the application's "
+        "engine, or call app.outbox.attach(engine) if it is the same database. In a test, call "
+        "outbox_tester(app, engine=engine). To discard the events on purpose, or to publish them "
+        "yourself, create the session with info={%r: True}",
+        class_name,
+        HANDLES_EVENTS,
+    )

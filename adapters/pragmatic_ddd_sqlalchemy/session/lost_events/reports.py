@@ -9,7 +9,7 @@ from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.backends.selection import find_backend
 from pragmatic_ddd_sqlalchemy.connections.engine import database_of
-from pragmatic_ddd_sqlalchemy.session.lost_events.watcher import outboxes
+from pragmatic_ddd_sqlalchemy.session.lost_events.watcher import Location, outboxes
 
 _misuse = MisuseLog(__name__)
 
@@ -27,9 +27,13 @@ def strictness_of(engine: sa.Engine) -> bool | None:
     if engine.dialect in outboxes:
         return outboxes[engine.dialect][1]
     location = _location(engine.url)
-    # keyrefs() is a snapshot: another thread may register an outbox meanwhile.
-    known = [outboxes[dialect] for key in outboxes.keyrefs() if (dialect := key())]
-    return max((strict for other, strict in known if other == location), default=None)
+    return max((strict for other, strict in _known_outboxes() if other == location), default=None)
+
+
+def has_name_of_known_database(engine: sa.Engine) -> bool:
+    """Return whether an outbox is in a database of this name, whatever its host and port."""
+    database = database_of(engine.url)
+    return any(location[-1] == database for location, _ in _known_outboxes())
 
 
 def report_unstored(aggregates: Sequence[AggregateRoot], advice: str, *, strict: bool) -> None:
@@ -53,10 +57,15 @@ def report_unstored(aggregates: Sequence[AggregateRoot], advice: str, *, strict:
     )
 
 
-def _location(url: sa.URL) -> object:
+def _known_outboxes() -> list[tuple[Location, bool]]:
+    # keyrefs() is a snapshot: another thread may register an outbox meanwhile.
+    return [outboxes[dialect] for key in outboxes.keyrefs() if (dialect := key())]
+
+
+def _location(url: sa.URL) -> Location:
     host = (url.host or "localhost").lower()
     backend = find_backend(url.get_backend_name())
-    port = url.port or (backend and backend.server and backend.server.default_port)
+    port = url.port or (backend.server.default_port if backend and backend.server else None)
     return "localhost" if host in {"127.0.0.1", "::1"} else host, port, database_of(url)
 
 

@@ -1,7 +1,7 @@
 """Detects a session without an outbox that commits aggregates which still have events.
 
 This is reported only on databases with an outbox, and as late as possible, because the application
-may drain the events itself. See ADR 0022.
+may drain the events itself. See ADR 0022. ``missing_outbox`` checks the other databases.
 """
 
 import functools
@@ -179,6 +179,11 @@ def _track(session: Session, aggregate: AggregateRoot, saved_as: object) -> None
     collectors = transaction.flushed if saved_as is None else transaction.unflushed
     collectors.setdefault(id(aggregate), _Collector(aggregate, saved_as, _depth(session)))
     transaction.watch_connections()
+    if saved_as is aggregate:
+        # Most applications have no such session, and need not load this check.
+        from pragmatic_ddd_sqlalchemy.session.lost_events import missing_outbox
+
+        missing_outbox.watch(aggregate)
 
 
 def _track_saved(session: Session, aggregate: AggregateRoot, saved_as: object) -> None:

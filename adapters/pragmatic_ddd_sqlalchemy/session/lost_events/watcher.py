@@ -23,9 +23,11 @@ from pragmatic_ddd_sqlalchemy.instrumentation.methods import wrap_method
 # Key in the info of a session. With True, the program takes the events itself.
 HANDLES_EVENTS = "pragmatic_ddd.handles_events"
 
+Location = tuple[str, int | None, object]  # the host, the port and the database
+
 # Location and strictness of each engine with an outbox. Its dialect stands for the engine, because
 # the copies made by Engine.execution_options() share it.
-outboxes: "WeakKeyDictionary[sa.Dialect, tuple[object, bool]]" = WeakKeyDictionary()
+outboxes: "WeakKeyDictionary[sa.Dialect, tuple[Location, bool]]" = WeakKeyDictionary()
 
 StateT = TypeVar("StateT")
 _Find = Callable[[Session], StateT | None]

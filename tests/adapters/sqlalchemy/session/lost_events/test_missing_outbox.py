@@ -14,16 +14,19 @@ _LOSING = [
     "release_a_savepoint",
     "use_a_connection",
     "commit_while_the_pool_is_taken",
+    "take_control_of_a_transaction",
+    "lose_events_after_a_revision",
 ]
-_QUIET = [
-    "take_the_events",
+_UNAFFECTED = [
     "opt_out",
     "roll_back",
     "roll_back_a_savepoint",
-    "fail_the_check",
-    "collect_in_a_listener",
-    "roll_back_a_fixture",
+    "roll_back_fixtures",
+    "roll_back_async_fixtures",
+    "roll_back_the_savepoint_of_a_fixture",
+    "seed_in_a_revision",
 ]
+_QUIET = ["take_the_events", "fail_the_check", "collect_in_a_listener", *_UNAFFECTED]
 
 
 @pytest.fixture(
@@ -35,19 +38,24 @@ _QUIET = [
 )
 def finished(request, tmp_path_factory):
     with own_database(request.param, tmp_path_factory.mktemp("scripts")) as url:
-        done = run_program(f"{_PROGRAM}:print_warning_codes", url, [*_LOSING, *_QUIET])
+        done = run_program(f"{_PROGRAM}:print_outcomes", url, [*_LOSING, *_QUIET])
     assert done.returncode == 0, done.stderr
     return done
 
 
 @pytest.mark.parametrize("script", _LOSING)
 def test_a_script_that_loses_events_warns_once(finished, script):
-    assert json.loads(finished.stdout)[script] == ["application-not-created"]
+    assert json.loads(finished.stdout)[script]["codes"] == ["application-not-created"]
 
 
 @pytest.mark.parametrize("script", ["without_table", *_QUIET])
 def test_other_scripts_log_nothing(finished, script):
-    assert json.loads(finished.stdout)[script] == []
+    assert json.loads(finished.stdout)[script]["codes"] == []
+
+
+@pytest.mark.parametrize("script", _UNAFFECTED)
+def test_fixtures_and_revisions_get_no_extra_query(finished, script):
+    assert json.loads(finished.stdout)[script]["look_ups"] == 0
 
 
 def test_an_aggregate_that_is_still_held_is_reported_at_the_exit(finished):

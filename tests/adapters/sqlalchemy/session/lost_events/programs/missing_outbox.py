@@ -1,5 +1,6 @@
 """Scripts that import only the models. They need a process that has never created an outbox."""
 
+import asyncio
 import gc
 import json
 import logging
@@ -9,9 +10,22 @@ import weakref
 
 import sqlalchemy as sa
 from sqlalchemy import orm
+from sqlalchemy.ext.asyncio import create_async_engine
 
 from pragmatic_ddd import AggregateRoot, DomainEvent
 from pragmatic_ddd_sqlalchemy import outbox_message
+
+_ASYNC_DRIVERS = {"sqlite": "sqlite+aiosqlite", "postgresql": "postgresql+asyncpg"}
+# The session's join_transaction_mode, and whether the fixture begins a savepoint.
+_FIXTURES = [
+    ("conditional_savepoint", False),
+    ("conditional_savepoint", True),
+    ("rollback_only", False),
+    ("rollback_only", True),
+    ("create_savepoint", False),
+    ("create_savepoint", True),
+    ("control_fully", True),
+]
 
 
 class Base(orm.DeclarativeBase):
@@ -90,12 +104,67 @@ def collect_in_a_listener(session):
     order.clear_work_unit_state()
 
 
-def roll_back_a_fixture(session):
-    with session.bind.connect() as connection:
+def _roll_back_fixtures(connection):
+    """Run a test in each kind of fixture, and commit a clean-up on the same connection."""
+    for mode, has_savepoint in _FIXTURES:
         connection.execute(sa.insert(Line))  # SQLite's driver begins only before a write
-        with orm.Session(connection, join_transaction_mode="create_savepoint") as joined:
-            change_children(joined)
+        if has_savepoint:
+            connection.begin_nested()
+        with orm.Session(connection, join_transaction_mode=mode) as joined:
+            _add_line(joined)
+            joined.commit()
         connection.rollback()
+        connection.execute(sa.delete(Line).where(Line.order_id.is_(None)))
+        connection.commit()
+
+
+def roll_back_fixtures(session):
+    with session.bind.connect() as connection:
+        _roll_back_fixtures(connection)
+
+
+def roll_back_async_fixtures(session):
+    async def run(url):
+        engine = create_async_engine(url.set(drivername=_ASYNC_DRIVERS[url.get_backend_name()]))
+        async with engine.connect() as connection:
+            await connection.run_sync(_roll_back_fixtures)
+        await engine.dispose()
+
+    asyncio.run(run(session.bind.url))
+
+
+def roll_back_the_savepoint_of_a_fixture(session):
+    with session.bind.begin() as connection:
+        connection.execute(sa.insert(Line))  # as above
+        savepoint = connection.begin_nested()
+        with orm.Session(connection) as joined:
+            change_children(joined)
+        savepoint.rollback()
+
+
+def seed_in_a_revision(session):
+    from alembic import op
+    from alembic.migration import MigrationContext
+    from alembic.operations import Operations
+
+    with (
+        session.bind.begin() as connection,
+        Operations.context(MigrationContext.configure(connection)),
+        orm.Session(op.get_bind()) as joined,
+    ):
+        change_children(joined)
+
+
+def lose_events_after_a_revision(session):
+    seed_in_a_revision(session)
+    change_children(session)
+
+
+def take_control_of_a_transaction(session):
+    with session.bind.connect() as connection:
+        connection.begin()
+        with orm.Session(connection, join_transaction_mode="control_fully") as joined:
+            change_children(joined)
 
 
 def take_the_events(session):
@@ -170,28 +239,36 @@ def print_import_count_of_an_event():
         print(len(sys.modules) - module_count)
 
 
-def print_warning_codes(url, script_names):
+def print_outcomes(url, script_names):
     """Run each script on its own engine. Then hold an aggregate with events until the exit."""
     log = logging.handlers.BufferingHandler(100)
     logging.getLogger().addHandler(log)
+    look_ups = []
 
-    def codes_of(script):
+    @sa.event.listens_for(sa.Engine, "before_cursor_execute")
+    def note_look_up(_connection, _cursor, statement, *_):
+        if any(word in statement for word in ("pg_class", "sqlite_master")):
+            look_ups.append(statement)
+
+    def outcome_of(script):
         log.flush()
+        look_ups.clear()
         engine = sa.create_engine(url)
         with orm.Session(engine) as session:
             script(session)
         engine.dispose()
         gc.collect()
-        return [record.pragmatic_ddd_code for record in log.buffer]
+        codes = [record.pragmatic_ddd_code for record in log.buffer]
+        return {"codes": codes, "look_ups": len(look_ups)}
 
     engine = sa.create_engine(url)
     Base.metadata.create_all(engine)
     with engine.begin() as connection:
         connection.execute(sa.insert(Order).values(id=1))
-    codes = {"without_table": codes_of(change_children)}
+    outcomes = {"without_table": outcome_of(change_children)}
     outbox_message.create(engine)
-    codes |= {name: codes_of(globals()[name]) for name in script_names}
-    print(json.dumps(codes))
+    outcomes |= {name: outcome_of(globals()[name]) for name in script_names}
+    print(json.dumps(outcomes))
 
     logging.getLogger().addHandler(logging.StreamHandler())
     with orm.Session(engine) as session:
