@@ -76,6 +76,8 @@ PRIVATE_NAMES = (
     "Select._compile_options._current_path",
     # It shows that a query does not autoflush, and so must still find a removed aggregate.
     "orm.QueryContext.default_load_options._autoflush",
+    # It shows whether a query that overwrites a changed child has selected its root.
+    "orm.QueryContext.query",
     # It shows whether a restored object has delete listeners.
     "Mapper.dispatch",
     # It gives the relationship of a list, for *=.

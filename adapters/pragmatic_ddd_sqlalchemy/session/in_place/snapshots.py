@@ -377,9 +377,10 @@ def _note_load(state: State, context: QueryContext | None) -> None:
         work.enter(session, state.obj())
 
 
-def _note_refresh(state: State, _context: object, names: Collection[str] | None) -> None:
+def _note_refresh(state: State, context: object, names: Collection[str] | None) -> None:
     if state.modified and (work := getattr(state.session, "outbox_work", None)) is not None:
-        work.note_overwritten(state.session, state, names)
+        statement = getattr(context, "query", None)  # a bulk update has no QueryContext
+        work.note_overwritten(state.session, state, names, statement)
 
 
 def _find_mutable_attributes(mapper: Mapper[Any]) -> MutableAttributes | None:

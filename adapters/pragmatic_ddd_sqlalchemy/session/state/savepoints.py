@@ -19,7 +19,7 @@ from sqlalchemy.orm import SessionTransaction
 from sqlalchemy.orm.attributes import instance_state
 
 from pragmatic_ddd._orm import ORM_STATE
-from pragmatic_ddd.domain import AggregateRoot, DomainEvent
+from pragmatic_ddd.domain import AggregateRoot, DomainEvent, TriggeredEvents
 from pragmatic_ddd.domain.pending import forget_operations, pull_broken_rules, withhold_from_copies
 from pragmatic_ddd.domain.triggered_events import EventsMark, PendingItem
 from pragmatic_ddd.errors import BrokenRuleAggregateError, DomainError
@@ -215,11 +215,18 @@ class FrameStack:
 
     def discard(self, state: State) -> None:
         """Drop the events that an aggregate has collected since the last flush."""
-        tracked, write = self.tracked.get(state), self.write_of(state)
+        tracked = self.tracked.get(state)
         if tracked is not None:
-            flushed_count = max(tracked.flushed_count, _saved_count(tracked, write))
-            kept = self._keep_recorded(state, flushed_count)
+            kept = self._keep_recorded(state, self._flushed_count(state))
             tracked.aggregate.triggered_events.cut_back(kept)
+
+    def discardable(self, state: State) -> TriggeredEvents:
+        """Return a copy of the events that ``discard`` would drop from a tracked aggregate."""
+        items = self.tracked[state].aggregate.triggered_events.mark()
+        _, others = _split(items[self._flushed_count(state) :], self.recorded_ids(state))
+        events = TriggeredEvents()
+        events.reset(others)
+        return events
 
     def note_flush(self) -> None:
         """Keep the events so far, even if a later change of their aggregate is discarded."""
@@ -360,6 +367,10 @@ class FrameStack:
             forget_operations(tracked.aggregate)
         for given, count in self.top.carried.values():
             given.triggered_events.drop_first(count)
+
+    def _flushed_count(self, state: State) -> int:
+        tracked = self.tracked[state]
+        return max(tracked.flushed_count, _saved_count(tracked, self.write_of(state)))
 
     def _keep_recorded(self, state: State, count: int) -> int:
         """Move the recorded events up behind the first ``count``; return the number of both."""

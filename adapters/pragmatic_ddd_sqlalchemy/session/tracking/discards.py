@@ -2,7 +2,8 @@
 
 Such a call drops an aggregate's unflushed events only if it discards at least one of its changes
 and leaves none, counting its children. Nothing records which change an event describes, so after a
-partial discard all events stay.
+partial discard all events stay. That is a guess, and so is either outcome of a call on a child, so
+both log a warning.
 
 A change that was flushed without an event may belong to the next event, because any lazy load can
 flush in the middle of a method. It may also be unrelated. It counts as left if the call affects
@@ -22,7 +23,9 @@ import attrs
 from sqlalchemy import inspect
 from sqlalchemy.orm import ONETOMANY, InstanceState, PassiveFlag, Session, attributes
 
+from pragmatic_ddd.application.commits.unstored_events import pending_names
 from pragmatic_ddd.domain import AggregateRoot
+from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
 from pragmatic_ddd_sqlalchemy.session.in_place.snapshots import mutable_attributes
 from pragmatic_ddd_sqlalchemy.session.ownership.lists import parent_mark
 from pragmatic_ddd_sqlalchemy.session.state.aliases import State
@@ -38,6 +41,7 @@ from pragmatic_ddd_sqlalchemy.session.structure.children import (
     loaded_parts,
     parent_links,
 )
+from pragmatic_ddd_sqlalchemy.session.structure.loading import loaded_relationship
 
 _NO_LOAD = PassiveFlag.PASSIVE_NO_INITIALIZE | PassiveFlag.INCLUDE_PENDING_MUTATIONS
 
@@ -129,6 +133,18 @@ class ChangedChildren:
         return self._by_root[root]
 
 
+class PartlyOverwritten(dict[State, str]):
+    """The roots of which a query has left a change so far, and the names of their events.
+
+    A query overwrites one object at a time, and nothing reports its end. The warning therefore
+    waits for the next flush.
+    """
+
+    def warn(self) -> None:
+        for event_names in self.values():
+            _warn_of_guess(event_names, is_kept=True)
+
+
 @attrs.frozen(eq=False)
 class Discard:
     """What one call takes from the objects of a session.
@@ -140,6 +156,7 @@ class Discard:
         names: Their affected attributes, or ``None`` for all.
         is_query: Whether a query has just overwritten the values and reset the lists. Otherwise,
             the call has not changed anything yet.
+        statement: That query, if it is known.
     """
 
     session: Session
@@ -147,6 +164,7 @@ class Discard:
     states: Collection[State]
     names: Collection[str] | None = None
     is_query: bool = False
+    statement: object = None
 
     def drop_events(self, stack: FrameStack, removed_roots: Collection[State]) -> None:
         """Drop the unflushed events of each aggregate that loses all of its changes."""
@@ -166,8 +184,27 @@ class Discard:
             if root in self.states:
                 # This also holds for later calls, because a query overwrites one object at a time.
                 tracked.settled_flush = stack.flush_number
-            if not self._has_change_left(root, stack, search):
+            is_kept = self._has_change_left(root, stack, search)
+            self._report_guess(root, stack, is_kept=is_kept)
+            if not is_kept:
                 stack.discard(root)
+
+    def _report_guess(self, root: State, stack: FrameStack, *, is_kept: bool) -> None:
+        is_on_root = root in self.states or self._is_query_for(root)
+        if is_on_root and not is_kept:
+            if self.is_query:
+                stack.parts[PartlyOverwritten].pop(root, None)
+        elif event_names := _name_unflushed_events(root, stack):
+            if is_on_root and self.is_query:
+                stack.parts[PartlyOverwritten][root] = event_names
+            else:
+                _warn_of_guess(event_names, is_kept=is_kept)
+
+    def _is_query_for(self, root: State) -> bool:
+        """Return whether a query has overwritten a child only while it was loading the root."""
+        selected = [column["type"] for column in getattr(self.statement, "column_descriptions", ())]
+        is_selected = any(cls in selected for cls in root.class_.__mro__)
+        return is_selected or loaded_relationship(self.statement) is not None
 
     def _loses_change(self, state: State) -> bool:
         assigned = _assigned_names(state)
@@ -244,6 +281,24 @@ def expired_with(session: Session, instance: object, names: Collection[str] | No
         return set()  # SQLAlchemy reports the invalid argument
     cascade = () if names else state.mapper.cascade_iterator("refresh-expire", state)
     return {state, *(part for _, _, part, _ in cascade)}
+
+
+def _name_unflushed_events(root: State, stack: FrameStack) -> str:
+    """Return an empty string if the aggregate has none, as when it has only an operation."""
+    aggregate = stack.tracked[root].aggregate
+    names = pending_names(stack.discardable(root), aggregate.aggregate_name)
+    return ", ".join(sorted(set(names)))
+
+
+def _warn_of_guess(event_names: str, *, is_kept: bool) -> None:
+    misuse.once("ambiguous-refresh").warn(
+        "refresh(), expire(), expire_all() or populate_existing has discarded a change in an "
+        "aggregate with unflushed events (%s), and it is not known which change they describe. "
+        "They are %s. Call session.flush() first, or roll back a savepoint to undo a change "
+        "together with its events",
+        event_names,
+        "kept, perhaps without their change" if is_kept else "dropped, perhaps without cause",
+    )
 
 
 def _changed_states(session: Session, *, excluded: set[State]) -> list[State]:

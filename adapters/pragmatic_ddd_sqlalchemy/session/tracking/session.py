@@ -29,6 +29,7 @@ from pragmatic_ddd_sqlalchemy.session.tracking.aggregates import describe, has_e
 from pragmatic_ddd_sqlalchemy.session.tracking.discards import (
     ChangedChildren,
     Discard,
+    PartlyOverwritten,
     expired_with,
 )
 from pragmatic_ddd_sqlalchemy.session.tracking.merging import carry_events, check_mergeable
@@ -68,6 +69,8 @@ class OutboxSession(TrackedSession):
         if stack is not None and stack.unflushed and objects is None:
             stack.note_flush()
             stack.parts.pop(ChangedChildren, None)
+            if PartlyOverwritten in stack.parts:
+                stack.parts.pop(PartlyOverwritten).warn()
         mutations = self.outbox_work.mutations
         arguments = () if objects is None else (objects,)  # an override may take none
         if mutations.is_active:

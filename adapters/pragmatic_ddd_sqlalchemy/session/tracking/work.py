@@ -243,11 +243,13 @@ class SessionWork:
             discard.drop_events(self.stack, removed_roots)
 
     def note_overwritten(
-        self, session: Session, state: State, names: Collection[str] | None
+        self, session: Session, state: State, names: Collection[str] | None, statement: object
     ) -> None:
         """Record that a query has overwritten a changed root or child, without a flush before."""
         if self.has_unflushed_events:
-            self.note_discard(Discard(session, self.covers, {state}, names, is_query=True))
+            self.note_discard(
+                Discard(session, self.covers, {state}, names, is_query=True, statement=statement)
+            )
 
     def note_transient(self, aggregate: AggregateRoot) -> None:
         """Stop tracking an aggregate that has become transient. It keeps its collected events."""

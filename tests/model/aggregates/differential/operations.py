@@ -512,6 +512,12 @@ def discard_some_changes(program):
     is_flushed_change_left = has_flushed_change and affects_only_children
     if not chosen or not discarded.issuperset(chosen) or is_flushed_change_left:
         program.state.events.append(event)
+    is_partial = not discarded.issuperset(chosen) or is_flushed_change_left
+    # A call can discard the change of the list, although the line's own reference still stores it.
+    is_list_reset = "new line" in chosen and ("lines" in call or "expire_all" in call)
+    has_lost_change = is_list_reset or not discarded.isdisjoint(chosen)
+    if has_lost_change and (is_partial or discarded == {"quantity"}):
+        program.may_warn = True
     if "new line" in chosen and "selectinload" in call:  # that list lacks the unflushed line
         _flush_and_reload(program, variable)
 

@@ -32,7 +32,8 @@ class Program:
         statements: What has run on the mapped objects, for the report.
         chosen_ids: The orders that an operation has chosen. Any other must keep its version.
         bulk_updated_ids: The orders that were changed by SQL, which does not advance a version.
-        may_warn: Whether the library has met sharing or a copy, even if that was rolled back.
+        may_warn: Whether the library has met sharing, a copy or an ambiguous refresh, even if that
+            was rolled back.
     """
 
     def __init__(self, scenario, stored_orders, execute_inner):
