@@ -11,7 +11,6 @@ from types import FrameType
 
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 
-from pragmatic_ddd.application.events.handler_errors import has_passed_signal_handler
 from pragmatic_ddd.errors import InfrastructureError, OutboxStoreError, PragmaticError
 
 # Qualified names of SQLAlchemy's public methods. The listeners of a commit run before these.
@@ -48,6 +47,9 @@ def is_unwrapped_driver_error(error: BaseException) -> bool:
 
 def is_from_other_code(error: BaseException) -> bool:
     """Return whether a signal handler or a ``checkout`` listener has raised an error of its own."""
+    # A program that only maps its aggregates need not load the package of events.
+    from pragmatic_ddd.application.events.handler_errors import has_passed_signal_handler
+
     if isinstance(error, SQLAlchemyError):
         return False
     if has_passed_signal_handler(error):
