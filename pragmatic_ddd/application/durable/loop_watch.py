@@ -167,7 +167,7 @@ class LoopWatch:
         stack = "".join(traceback.format_stack(frame, _LOGGED_FRAMES)) if frame else "unknown"
         self._misuse.once("blocked-event-loop", subscriber, every=_REPEAT_SECONDS).warn(
             "%s the event loop for more than a second, so async subscribers wait in this process. "
-            "Await the call, pass it to asyncio.to_thread(), or use a plain def. It is at:\n%s",
+            "Use a plain def, or await an async version of the call. It is at:\n%s",
             "a task has blocked" if call is None else f"subscriber {subscriber!r} has blocked",
             stack.rstrip(),
         )
