@@ -585,14 +585,16 @@ class CdcConnector:
             yield Problem(
                 f"events above {self.store.largest_record_bytes} bytes would stop the connector: "
                 f"{listed(ids)}",
-                "skip them, or increase kafka.largest-body-bytes and the topics' max.message.bytes",
+                "increase kafka.largest-body-bytes and the topics' max.message.bytes, or skip "
+                "them, so that they are never sent",
             )
 
     def _dead_letters(self) -> Iterator[Problem]:
         if self.store.mode is OutboxMode.RELAY and (count := self.store.backlog().failed):
             yield warning(
                 f"the connector sends dead letters ({count}) and the events that they block",
-                "replay or skip them first; see `pragmatic-ddd list --status FAILED`",
+                "first replay them, or skip those that should never be sent; see "
+                "`pragmatic-ddd list --status FAILED`",
             )
 
     def _leftovers(self) -> Iterator[Problem]:

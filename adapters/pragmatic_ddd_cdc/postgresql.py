@@ -160,7 +160,8 @@ class PostgresLog:
         if (row.retained or 0) > _MAX_RETAINED_BYTES:
             yield warning(
                 f"replication slot {self.name} retains {row.retained // _MIB} MiB of WAL",
-                "check the connector with `pragmatic-ddd cdc status`, and end long transactions",
+                "check the connector with `pragmatic-ddd cdc status`, and look for a long "
+                "transaction, which also retains WAL",
             )
         if row.is_unlimited:
             yield warning(

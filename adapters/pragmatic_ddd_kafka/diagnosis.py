@@ -12,7 +12,7 @@ from confluent_kafka.admin import (  # type: ignore[attr-defined]  # missing fro
     TopicMetadata,
 )
 
-from pragmatic_ddd.application.diagnosis import Finding, MissingResource, Severity
+from pragmatic_ddd.application.diagnosis import Finding, MissingTopic, Severity, TopicFinding
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_kafka.admin import cannot_use, connect_cluster
 from pragmatic_ddd_kafka.client import OAuthCallback
@@ -24,8 +24,8 @@ from pragmatic_ddd_kafka.topology import delay_topic
 HEADER_BYTES = 48 * 1024
 _MILLISECOND = dt.timedelta(milliseconds=1)
 
-_error = partial(Finding, severity=Severity.ERROR)
-_warning = partial(Finding, severity=Severity.WARNING)
+_topic_error = partial(TopicFinding, severity=Severity.ERROR)
+_topic_warning = partial(TopicFinding, severity=Severity.WARNING)
 
 
 def diagnose(
@@ -36,7 +36,8 @@ def diagnose(
         client, cluster = connect_cluster(config, oauth_callback)
     except (KafkaStartError, ConfigurationError) as error:
         problem = str(error) if isinstance(error, KafkaStartError) else cannot_use(config, error)
-        return [_error(check="broker", problem=problem, fix=_connection_advice(config))]
+        fix = _connection_advice(config)
+        return [Finding(check="broker", severity=Severity.ERROR, problem=problem, fix=fix)]
     names = list(dict.fromkeys([*topics, *config.topics_of_the_group]))
     found = {name: cluster.topics[name] for name in names if name in cluster.topics}
     missing = [_missing(config, name) for name in names if name not in found]
@@ -51,8 +52,8 @@ def check_replicas(
         if problem := single_replica_problem(
             replicas_of(cluster.topics[name]), len(cluster.brokers)
         ):
-            yield _warning(
-                check="topics",
+            yield _topic_warning(
+                topic=name,
                 problem=f"topic {name} has {problem}",
                 fix=f"list more replicas for each partition in a file, and run: "
                 f"{_tool('reassign-partitions', config)} --execute --reassignment-json-file <file>",
@@ -76,12 +77,13 @@ def _connection_advice(config: KafkaConfig) -> str:
 
 
 def _missing(config: KafkaConfig, topic: str) -> Finding:
-    return MissingResource(
-        check="topics",
+    return MissingTopic(
+        topic=topic,
         severity=Severity.ERROR,
         problem=f"topic {topic} does not exist, or this user may not describe it",
         fix=f"check the ACLs, or run: {_tool('topics', config)} --create --topic {topic} "
         f"--partitions 12",
+        reader_fix="check its name and the ACLs",
     )
 
 
@@ -98,8 +100,9 @@ def _existing(
         name = resource.name
         partitions = topics[name].partitions.values()
         if leaderless := [partition.id for partition in partitions if partition.leader < 0]:
-            yield _error(
-                check="topics",
+            yield _topic_error(
+                topic=name,
+                blocks_reading=True,
                 problem=f"partitions {leaderless} of topic {name} have no leader",
                 fix=f"start the brokers listed by: {_tool('topics', config)} --describe "
                 f"--topic {name} --unavailable-partitions",
@@ -107,8 +110,8 @@ def _existing(
         try:
             settings = {key: entry.value or "" for key, entry in result.result().items()}
         except KafkaException as error:
-            yield _warning(
-                check="topics",
+            yield _topic_warning(
+                topic=name,
                 problem=f"cannot check the settings of topic {name}: {error.args[0].str()}",
                 fix=f"{_tool('acls', config)} --add --allow-principal User:<name> "
                 f"--operation DescribeConfigs --topic {name}",
@@ -123,22 +126,27 @@ def _settings(
     alter = f"{_tool('configs', config)} --alter --topic {topic} --add-config"
     if "compact" in settings.get("cleanup.policy", ""):
         problem = f"topic {topic} is compacted, so it keeps only the last event of each aggregate"
-        yield _error(check="topics", problem=problem, fix=f"{alter} cleanup.policy=delete")
+        fix = (
+            "use another topic; or, if Kafka may delete all of its records that are older than "
+            f"retention.ms, including the last one of each key, run: {alter} cleanup.policy=delete"
+        )
+        yield _topic_error(topic=topic, problem=problem, fix=fix)
     if replicas > 1 and settings.get("unclean.leader.election.enable") == "true":
         problem = f"topic {topic} allows unclean leader election, which loses confirmed events"
         fix = f"{alter} unclean.leader.election.enable=false"
-        yield _warning(check="topics", problem=problem, fix=fix)
+        yield _topic_warning(topic=topic, problem=problem, fix=fix)
     if replicas > 2 and settings.get("min.insync.replicas") == "1":  # noqa: PLR2004
         problem = f"topic {topic} has {replicas} replicas, but confirms events that only one has"
-        yield _warning(check="topics", problem=problem, fix=f"{alter} min.insync.replicas=2")
+        yield _topic_warning(topic=topic, problem=problem, fix=f"{alter} min.insync.replicas=2")
     delay = config.delay // _MILLISECOND
     retention = int(settings.get("retention.ms") or -1)
     if topic == delay_topic(config.consumer_group or "") and 0 <= retention <= delay:
         problem = f"topic {topic} deletes delayed copies before kafka.delay has passed"
-        yield _error(check="topics", problem=problem, fix=f"{alter} retention.ms={2 * delay}")
+        yield _topic_error(topic=topic, problem=problem, fix=f"{alter} retention.ms={2 * delay}")
     limit = settings.get("max.message.bytes")
     if limit and int(limit) < config.largest_body_bytes:
-        yield _error(
+        yield _topic_error(
+            topic=topic,
             check="size-limits",
             problem=f"max.message.bytes of topic {topic} is {limit}, but "
             f"kafka.largest-body-bytes allows {config.largest_body_bytes}",

@@ -11,7 +11,12 @@ from confluent_kafka.admin import (  # type: ignore[attr-defined]  # missing fro
     NewTopic,
 )
 
-from pragmatic_ddd.application.topic_setup import SetupResult, SetupStatus, TopicOptions
+from pragmatic_ddd.application.topic_setup import (
+    FaultyTopic,
+    SetupResult,
+    SetupStatus,
+    TopicOptions,
+)
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_kafka.admin import connect_cluster
 from pragmatic_ddd_kafka.client import OAuthCallback
@@ -76,8 +81,8 @@ def _compared(cluster: ClusterMetadata, name: str, options: TopicOptions) -> Set
     if options.replication not in {None, replication}:
         differences.append(f"replication not changed to {options.replication}")
     status = SetupStatus.DIFFERS if differences else SetupStatus.EXISTS
-    detail = [_layout(count, replication), *differences, *_warnings(cluster, replication, status)]
-    return SetupResult("topic", name, status, "; ".join(detail))
+    detail = "; ".join([_layout(count, replication), *differences])
+    return _result(cluster, name, status, detail, replication)
 
 
 def _create(
@@ -100,11 +105,7 @@ def _create(
         cause = error.args[0]
         if cause.code() == KafkaError.TOPIC_ALREADY_EXISTS:
             replicas = replicas_of_new_topic(client, name) if len(cluster.brokers) > 1 else None
-            detail = [
-                "created by another client",
-                *_warnings(cluster, replicas, SetupStatus.EXISTS),
-            ]
-            return SetupResult("topic", name, SetupStatus.EXISTS, "; ".join(detail))
+            return _result(cluster, name, SetupStatus.EXISTS, "created by another client", replicas)
         is_denied = cause.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED
         hint = " The user needs the ACLs Create and Describe on the topic." if is_denied else ""
         return SetupResult("topic", name, SetupStatus.FAILED, f"{cause.str()}{hint}")
@@ -115,17 +116,21 @@ def _create(
             replication = default_replicas(client, min(cluster.brokers))
         else:
             replication = replicas_of_new_topic(client, name)
-    detail = [_layout(count, replication), *_warnings(cluster, replication, status)]
-    return SetupResult("topic", name, status, "; ".join(detail))
+    return _result(cluster, name, status, _layout(count, replication), replication)
 
 
-def _warnings(cluster: ClusterMetadata, replicas: int | None, status: SetupStatus) -> list[str]:
+def _result(
+    cluster: ClusterMetadata, name: str, status: SetupStatus, detail: str, replicas: int | None
+) -> SetupResult:
+    """Return a topic's result, with a warning if it has a single replica."""
     problem = single_replica_problem(replicas, len(cluster.brokers))
     if problem is None:
-        return []
+        return SetupResult("topic", name, status, detail)
+    detail += f"; warning: {problem}"
+    fix = "add replicas with kafka-reassign-partitions.sh"
     if status is SetupStatus.MISSING:
-        return [f"warning: {problem}; use --replication {min(len(cluster.brokers), 3)}"]
-    return [f"warning: {problem}; add replicas with kafka-reassign-partitions.sh"]
+        fix = f"use --replication {min(len(cluster.brokers), 3)}"
+    return FaultyTopic("topic", name, status, f"{detail}; {fix}", description=detail)
 
 
 def _settings(config: KafkaConfig, name: str, options: TopicOptions) -> dict[str, str]:

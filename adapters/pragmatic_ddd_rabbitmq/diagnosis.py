@@ -11,7 +11,14 @@ from functools import partial
 
 from amqp.exceptions import AccessRefused, NotFound, PreconditionFailed
 
-from pragmatic_ddd.application.diagnosis import Finding, MissingResource, Problem, Severity
+from pragmatic_ddd.application.diagnosis import (
+    Finding,
+    MissingResource,
+    MissingTopic,
+    Problem,
+    Severity,
+    TopicFinding,
+)
 from pragmatic_ddd.errors import ConfigurationError, InfrastructureError
 from pragmatic_ddd.ports.consumer import ConsumerLag
 from pragmatic_ddd_rabbitmq.client import BrokerLink, Connector
@@ -32,9 +39,16 @@ from pragmatic_ddd_rabbitmq.topology import (
 from pragmatic_ddd_rabbitmq.transport import AmqpChannel
 
 _SINGLE_CONSUMER = "x-single-active-consumer"
+_CREATE = "create it, or start a consumer once with rabbitmq.topology = declare"
+_RENAME_GROUP = "rename the consumer group"
+_DELETE_QUEUE = (
+    "drain the queue and delete it, which loses any message that is still in it: "
+    "rabbitmqctl delete_queue"
+)
 
 _error = partial(Finding, check="topics", severity=Severity.ERROR)
 _warning = partial(Finding, check="topics", severity=Severity.WARNING)
+_unreadable_topic = partial(TopicFinding, severity=Severity.ERROR, blocks_reading=True)
 
 
 def diagnose(
@@ -96,8 +110,11 @@ def _exchanges(
     if has_subscribers and group is not None and config.topology is TopologyMode.DECLARE:
         topology = config.topology_of(group)
         reported = topology.own_exchanges
-        for clash in topology.name_clashes(topics):
-            yield _error(problem=clash, fix=NAME_CLASH_FIX)
+        for topic in sorted(topics):
+            for clash in topology.name_clashes([topic]):
+                yield _unreadable_topic(
+                    topic=topic, problem=clash, fix=NAME_CLASH_FIX, reader_fix=_RENAME_GROUP
+                )
         if group not in topics:
             yield from _group_exchange(channel, topology)
     for topic in topics:
@@ -107,7 +124,9 @@ def _exchanges(
 
 def _topic(channel: AmqpChannel, config: RabbitMqConfig, topic: str) -> Iterator[Finding]:
     if config.topology is not TopologyMode.DECLARE:
-        yield from _required(channel, "exchange", topic)
+        if exists(channel, "exchange", topic) is False:
+            problem = f"exchange {topic} does not exist"
+            yield MissingTopic(topic=topic, severity=Severity.ERROR, problem=problem, fix=_CREATE)
     elif exists(channel, "exchange", topic):
         try:
             with spare_channel(channel) as spare:
@@ -119,8 +138,11 @@ def _topic(channel: AmqpChannel, config: RabbitMqConfig, topic: str) -> Iterator
             )
             if is_name_clash(str(error.reply_text)):
                 fix += f"; if it belongs to a consumer group, {NAME_CLASH_FIX}"
-            yield _error(
-                problem=f"exchange {topic} cannot be declared: {error.reply_text}", fix=fix
+            yield _unreadable_topic(
+                topic=topic,
+                problem=f"exchange {topic} cannot be declared: {error.reply_text}",
+                fix=fix,
+                reader_fix="check its name and set rabbitmq.topology = check",
             )
 
 
@@ -161,7 +183,7 @@ def _group_exchange(channel: AmqpChannel, topology: GroupTopology) -> Iterator[F
             yield _error(
                 problem=f"consumer group {topology.group} has the name of an existing topic "
                 f"exchange, so no consumer starts",
-                fix=NAME_CLASH_FIX,
+                fix=f"{_RENAME_GROUP}, which needs an exchange with its own name",
             )
 
 
@@ -174,7 +196,8 @@ def _dead_letters(channel: AmqpChannel, topology: GroupTopology) -> Iterator[Fin
         yield _warning(
             check="dead-letters",
             problem=f"group {topology.group} has {count} dead letter{'' if count == 1 else 's'}",
-            fix="see the cause with `pragmatic-ddd dead-letters list`, then redrive or discard",
+            fix="see the cause with `pragmatic-ddd dead-letters list`, then redrive them; if you "
+            "discard them instead, they are never handled",
         )
 
 
@@ -182,13 +205,13 @@ def _different(queue: str, mismatch: str, *, is_declared: bool) -> Iterator[Find
     if is_declared:
         yield _error(
             problem=f"queue {queue} exists with other arguments, so no consumer starts: {mismatch}",
-            fix=f"restore rabbitmq.durability, or drain the queue and run: rabbitmqctl "
-            f"delete_queue {queue}",
+            fix=f"restore rabbitmq.durability, or {_DELETE_QUEUE} {queue}",
         )
     elif _SINGLE_CONSUMER in mismatch:
         yield _error(
             problem=f"queue {queue} does not keep events in order: {mismatch}",
-            fix=f"drain the queue and create it again with {_SINGLE_CONSUMER} = true",
+            fix=f"drain the queue and create it again with {_SINGLE_CONSUMER} = true, which loses "
+            "any message that is still in it",
         )
 
 
@@ -197,12 +220,10 @@ def _unused_queues(channel: AmqpChannel, topology: GroupTopology) -> Iterator[Fi
         yield _error(
             problem=f"queue {queue} exists, but is not consumed with rabbitmq.queues = "
             f"{topology.queue_count}",
-            fix=f"restore rabbitmq.queues, or drain the queue and run: rabbitmqctl delete_queue "
-            f"{queue}",
+            fix=f"restore rabbitmq.queues, or {_DELETE_QUEUE} {queue}",
         )
 
 
 def _required(channel: AmqpChannel, kind: str, name: str) -> Iterator[Finding]:
     if exists(channel, kind, name) is False:
-        fix = "create it, or start a consumer once with rabbitmq.topology = declare"
-        yield MissingResource.of("topics", Problem(f"{kind} {name} does not exist", fix))
+        yield MissingResource.of("topics", Problem(f"{kind} {name} does not exist", _CREATE))

@@ -5,7 +5,7 @@ from collections.abc import Collection, Iterator
 from functools import partial
 from typing import Any
 
-from pragmatic_ddd.application.diagnosis import Finding, Severity, problem_of
+from pragmatic_ddd.application.diagnosis import Finding, Severity, TopicFinding, problem_of
 from pragmatic_ddd.application.events.wire_format import DEAD_LETTER_SUFFIX
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_redis.client import RedisConnections
@@ -16,6 +16,8 @@ from pragmatic_ddd_redis.topology import streams_of
 
 _error = partial(Finding, severity=Severity.ERROR)
 _warning = partial(Finding, severity=Severity.WARNING)
+_topic_error = partial(TopicFinding, severity=Severity.ERROR)
+_topic_warning = partial(TopicFinding, severity=Severity.WARNING)
 
 
 def diagnose(config: RedisConfig, topics: Collection[str]) -> list[Finding]:
@@ -65,21 +67,27 @@ def _keys(
     connections: RedisConnections, config: RedisConfig, topics: Collection[str]
 ) -> Iterator[Finding]:
     """Find keys of another type. Missing streams are created automatically."""
-    streams = [stream for topic in topics for stream in streams_of(topic, config.partitions)]
+    streams = {stream: topic for topic in topics for stream in streams_of(topic, config.partitions)}
     if config.consumer_group is not None:
-        streams.append(config.consumer_group + DEAD_LETTER_SUFFIX)
+        dead_letters = config.consumer_group + DEAD_LETTER_SUFFIX
+        streams[dead_letters] = dead_letters
     replies = connections.exchange([("XLEN", stream) for stream in streams])
-    for stream, reply in zip(streams, replies, strict=True):
+    for (stream, topic), reply in zip(streams.items(), replies, strict=True):
         if not isinstance(reply, Exception):
             continue
         if "WRONGTYPE" in str(reply):
-            problem = f"key {stream} is not a stream, so nothing can be added to it"
-            fix = f"use another name, or run: redis-cli RENAME {stream} {stream}.old"
-            yield _error(check="topics", problem=problem, fix=fix)
+            yield _topic_error(
+                topic=topic,
+                blocks_reading=True,
+                problem=f"key {stream} is not a stream, so nothing can be added to it",
+                fix="use another name; or, if no other program needs the value under that key, "
+                f"run: redis-cli RENAMENX {stream} {stream}.old",
+                reader_fix="check its name",
+            )
         else:
             problem = f"cannot check stream {stream}: {describe(reply)}"
             fix = f"redis-cli ACL SETUSER <user> +xlen '~{stream}'"
-            yield _warning(check="topics", problem=problem, fix=fix)
+            yield _topic_warning(topic=topic, problem=problem, fix=fix)
 
 
 def _partitions(
@@ -92,12 +100,14 @@ def _partitions(
         replies = connections.exchange([("XLEN", stream) for stream in others])
         for stream, length in zip(others, replies, strict=True):
             if isinstance(length, int) and length:
-                yield _warning(
-                    check="topics",
+                yield _topic_warning(
+                    topic=topic,
                     problem=f"stream {stream} has {length} entries, but is not read with "
                     f"redis.partitions = {count}",
                     fix=f"use the same redis.partitions in all publishers and consumers; if every "
-                    f"group has handled these entries, run: redis-cli DEL {stream}",
+                    f"group has handled these entries, delete them and the groups' positions "
+                    f"with: redis-cli DEL {stream}",
+                    reader_fix="set redis.partitions to the value of its publishers",
                 )
 
 
@@ -107,7 +117,8 @@ def _trimming(config: RedisConfig) -> Iterator[Finding]:
             check="topics",
             problem=f"redis.max-length = {config.max_length} deletes events that a group has not "
             f"read yet",
-            fix="unset redis.max-length, and trim handled entries with XTRIM <stream> MINID <id>",
+            fix="unset redis.max-length; once every group has handled a stream of this service up "
+            "to an id, you can delete the older entries with XTRIM <stream> MINID <id>",
         )
 
 

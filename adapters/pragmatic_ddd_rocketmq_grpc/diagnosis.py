@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
-from pragmatic_ddd.application.diagnosis import Finding, MissingResource, Problem, Severity
+from pragmatic_ddd.application.diagnosis import Finding, MissingTopic, Severity, TopicFinding
 from pragmatic_ddd.application.events.wire_format import DEAD_LETTER_SUFFIX
 from pragmatic_ddd_rocketmq_grpc.client import Connection, shut_down
 from pragmatic_ddd_rocketmq_grpc.config import RocketMqGrpcConfig, connection_of, remoting_client
@@ -79,15 +79,20 @@ def _check_type(
     if not queues:
         problem = f"topic {topic} does not exist, or its broker is down"
         fix += f" -r 8 -w 8 -a +message.type={needed}"
-        yield MissingResource.of("topics", Problem(problem, fix))
+        yield MissingTopic(topic=topic, severity=Severity.ERROR, problem=problem, fix=fix)
         return
     name_of = connection.library.protocol.MessageType.Name
     found = {name_of(kind) for queue in queues for kind in queue.accept_message_types}
     if needed not in found and not (needed == "NORMAL" and "FIFO" in found):
         # Without the counts, the command would reset them to 8 and move aggregates.
         count = max(queue.id for queue in queues) + 1
-        problem = f"topic {topic} has type {', '.join(sorted(found))}, but needs {needed}"
-        yield _error("topics", problem, f"{fix} -r {count} -w {count} -a +message.type={needed}")
+        yield TopicFinding(
+            topic=topic,
+            severity=Severity.ERROR,
+            problem=f"topic {topic} has type {', '.join(sorted(found))}, but needs {needed}",
+            fix=f"use another topic; or, if no other client needs that type, run: {fix} "
+            f"-r {count} -w {count} -a +message.type={needed}",
+        )
 
 
 def _check_spread(connection: Connection, topic: str, queues: Sequence[Any]) -> Iterator[Finding]:
@@ -100,8 +105,8 @@ def _check_spread(connection: Connection, topic: str, queues: Sequence[Any]) -> 
     )
     counts = Counter(sorted(names))
     if len(counts) > 1:
-        yield Finding(
-            check="topics",
+        yield TopicFinding(
+            topic=topic,
             severity=Severity.WARNING,
             problem=(
                 f"topic {topic} spans several brokers: unless it is pinned, events can be consumed "

@@ -1,10 +1,19 @@
 """Checks brokers, routes and groups for ``pragmatic-ddd doctor``. It changes nothing."""
 
 from collections.abc import Collection, Iterator, Mapping
+from functools import partial
 
 import attrs
 
-from pragmatic_ddd.application.diagnosis import Finding, MissingResource, Problem, Severity, warning
+from pragmatic_ddd.application.diagnosis import (
+    Finding,
+    MissingResource,
+    MissingTopic,
+    Problem,
+    Severity,
+    TopicFinding,
+    warning,
+)
 from pragmatic_ddd_rocketmq_remoting.client import Client, RemotingError, UnknownTopicError
 from pragmatic_ddd_rocketmq_remoting.messages import MAX_BODY_BYTES
 from pragmatic_ddd_rocketmq_remoting.permissions import may_publish, may_subscribe
@@ -30,6 +39,9 @@ from pragmatic_ddd_rocketmq_remoting.start_positions import earlier_events
 
 USE_BUILTIN = "set rocketmq.sender = builtin, or connect to the name servers"
 USE_BUILTIN_CONSUMER = "set rocketmq.consumer = builtin, or connect to the name servers"
+
+_topic_error = partial(TopicFinding, severity=Severity.ERROR)
+_topic_warning = partial(TopicFinding, severity=Severity.WARNING)
 
 
 @attrs.define(kw_only=True)
@@ -136,13 +148,14 @@ class ClusterCheck:
                     denied[topic] = broker
         # The event topics include those that a service only declares, or consumes in another role.
         cannot_work = self.group is None and denied.keys() >= set(self.event_topics)
-        report = _error if cannot_work else _warning
+        report = _topic_error if cannot_work else _topic_warning
         for topic, broker in denied.items():
             yield report(
-                "topics",
-                f"the account may not publish to topic {topic} on {broker}",
-                f"give the account in {self.prefix}.access-key the permission Pub (PUB with "
+                topic=topic,
+                problem=f"the account may not publish to topic {topic} on {broker}",
+                fix=f"give the account in {self.prefix}.access-key the permission Pub (PUB with "
                 f"ACL 1.0) for topic {topic}",
+                reader_fix="check that the account has the permission Sub (SUB with ACL 1.0)",
             )
 
     def _check_native_client(self, routes: Mapping[str, Route | None]) -> Iterator[Finding]:
@@ -172,8 +185,9 @@ class ClusterCheck:
             yield _warning(
                 "topics",
                 f"consumer group {self.group} is new: if it subscribes now, it {earlier}",
-                "before its first start, run `pragmatic-ddd topics create --from now` to skip "
-                "them all, or with --from start to receive them all",
+                "before its first start, run `pragmatic-ddd topics create --from start` to receive "
+                "them all. With --from now instead, it never receives the earlier events of any "
+                "topic that is new to it, and this service's own jobs among them never run",
             )
 
     def _mqadmin(self, command: str, arguments: str) -> str:
@@ -186,28 +200,29 @@ class ClusterCheck:
         fix = self._mqadmin("updateTopic", f"-b <broker> -t {topic} -r 8 -w 8")
         candidates = template.masters if template else ()
         creators = [broker for broker in candidates if self._creates_topics(broker) is not False]
+        missing = partial(MissingTopic, topic=topic, fix=fix)
         if template is None:
             problem = f"topic {topic} does not exist, or its broker is down"
-            yield MissingResource.of("topics", Problem(problem, fix))
+            yield missing(problem=problem, severity=Severity.ERROR)
         elif not creators:
             problem = f"topic {topic} does not exist, and no broker will create it"
-            yield MissingResource.of("topics", warning(problem, fix))
+            yield missing(problem=problem, severity=Severity.WARNING)
         elif topic in self.event_topics:
             effect = "check its name; consumers are not ready until the first send creates it"
             if len(creators) > 1:
                 effect = "several brokers would create it at different times, which reorders events"
             problem = f"topic {topic} does not exist: {effect}"
-            yield MissingResource.of("topics", warning(problem, fix))
+            yield missing(problem=problem, severity=Severity.WARNING)
 
     def _check_auto_creation(self, topic: str, route: Route, template: Route) -> Iterator[Finding]:
         holders = {broker.name for broker in route.masters}
         for broker in template.masters:
             if broker.name not in holders and self._creates_topics(broker):
-                yield _warning(
-                    "topics",
-                    f"while the brokers of topic {topic} are down, a producer can create it again "
-                    f"on {broker}, which reorders events",
-                    f"set autoCreateTopicEnable=false in the configuration of broker "
+                yield _topic_warning(
+                    topic=topic,
+                    problem=f"while the brokers of topic {topic} are down, a producer can create "
+                    f"it again on {broker}, which reorders events",
+                    fix=f"set autoCreateTopicEnable=false in the configuration of broker "
                     f"{broker.name}, and restart it",
                 )
 
@@ -233,9 +248,13 @@ class ClusterCheck:
         return self._configs[broker.name]
 
     def _check_route(self, topic: str, route: Route) -> Iterator[Finding]:
+        error = partial(_topic_error, topic=topic)
         for name in route.down:
             problem = f"broker {name} of topic {topic} is down"
-            yield _error("broker", problem, f"start the master of {name}")
+            fix = f"start the master of {name}"
+            yield error(
+                check="broker", problem=problem, fix=fix, blocks_reading=True, reader_fix=fix
+            )
         for broker in route.masters:
             readable = broker.read_queues if broker.is_readable else 0
             count = max(broker.read_queues, broker.write_queues)
@@ -247,21 +266,24 @@ class ClusterCheck:
                     f"topic {topic} has {broker.write_queues} writable but {readable} readable "
                     f"queues on {broker}, so some messages are never consumed"
                 )
-                yield _error("topics", problem, fix)
+                yield error(problem=problem, fix=fix, blocks_reading=True)
             elif not route.queues and not route.down:
                 if 0 < broker.configured_write_queues < broker.read_queues:
                     fix = self._paused_topic_advice(topic, broker)
-                yield _error("topics", f"topic {topic} is read-only on {broker}", fix)
+                problem = f"topic {topic} is read-only on {broker}"
+                yield error(problem=problem, fix=fix, blocks_reading=not readable)
         if topic not in self.event_topics or len(route.queues) <= 1 or route.is_pinned:
             return
         if route.may_hide_pin:
-            yield Finding.of("topics", hidden_pin(topic, self.prefix))
+            hidden = hidden_pin(topic, self.prefix)
+            yield _topic_warning(topic=topic, problem=hidden.problem, fix=hidden.fix)
         else:
             problem = (
                 f"topic {topic} spans several brokers and is not pinned: if a broker stops, events "
                 f"can be consumed out of order"
             )
-            yield _warning("topics", problem, pin_advice(topic, route.queues, self.client))
+            fix = pin_advice(topic, route.queues, self.client)
+            yield _topic_warning(topic=topic, problem=problem, fix=fix)
 
     def _paused_topic_advice(self, topic: str, broker: Broker) -> str:
         """Suggest no other write queue count, which would move aggregates to other queues."""

@@ -6,6 +6,7 @@ The name servers' routes can be out of date, and are not used for that decision.
 
 import contextlib
 import enum
+import functools
 import json
 import logging
 from collections.abc import Collection, Iterable, Mapping
@@ -13,7 +14,12 @@ from typing import Any
 
 import attrs
 
-from pragmatic_ddd.application.topic_setup import SetupResult, SetupStatus, TopicOptions
+from pragmatic_ddd.application.topic_setup import (
+    FaultyTopic,
+    SetupResult,
+    SetupStatus,
+    TopicOptions,
+)
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_rocketmq_remoting.client import Client, RemotingError, UnknownTopicError
 from pragmatic_ddd_rocketmq_remoting.connection import Address, request
@@ -57,6 +63,22 @@ class _Topic:
     @property
     def is_writable(self) -> bool:
         return bool(self.permission & _WRITABLE and self.write_queues)
+
+
+@attrs.frozen
+class _Fault:
+    """Why an application cannot use an existing topic."""
+
+    problem: str
+    fix: str = ""
+    blocks_reading: bool = False
+
+    def result(self, topic: str, layout: str) -> FaultyTopic:
+        description = f"{layout}; {self.problem}"
+        detail = f"{description}; {self.fix}" if self.fix else description
+        return FaultyTopic(
+            "topic", topic, SetupStatus.FAILED, detail, description, self.blocks_reading
+        )
 
 
 @attrs.frozen
@@ -138,7 +160,7 @@ class _Setup:
 
     def topic(self, name: str, kind: str) -> SetupResult:
         try:
-            return SetupResult("topic", name, *self._topic(name, kind))
+            return self._topic(name, kind)
         except RemotingError as error:
             return SetupResult("topic", name, SetupStatus.FAILED, str(error))
 
@@ -159,16 +181,19 @@ class _Setup:
             if topic in master.topics
         }
 
-    def _topic(self, name: str, kind: str) -> tuple[SetupStatus, str]:
+    def _topic(self, name: str, kind: str) -> SetupResult:
+        result = functools.partial(SetupResult, "topic", name)
         holders = self._holders(name)
         # A pin outlives its brokers, and fixes the layout even if an earlier run was interrupted.
         pin = self._pin_of(name)
         if down := sorted(pin.keys() - self.masters.keys()):
-            return SetupStatus.FAILED, f"it is pinned to broker {down[0]}, which is not running"
+            problem = f"it is pinned to broker {down[0]}, which is not running"
+            return result(SetupStatus.FAILED, problem)
         closed = [broker for broker, held in holders.items() if not held.is_writable]
         layout = pin or {at: held.write_queues for at, held in holders.items() if held.is_writable}
         if holders and not layout:
-            return SetupStatus.DIFFERS, f"not writable on {', '.join(closed)}, so events wait"
+            problem = f"not writable on {', '.join(closed)}, so events wait"
+            return result(SetupStatus.DIFFERS, problem)
         if not layout:
             brokers = self.options.broker_names or self.masters
             layout = dict.fromkeys(brokers, self.options.queues or _QUEUES)
@@ -177,9 +202,10 @@ class _Setup:
         if needs_new_pin and self.unreachable_name_servers:
             # Once it is back, it would serve routes without the pin, which can reorder events.
             name_servers = NameServers(tuple(self.unreachable_name_servers))
-            return SetupStatus.FAILED, (
+            return result(
+                SetupStatus.FAILED,
                 f"not created, because name server {name_servers} is unreachable and would miss "
-                f"the pin: start it, or remove it from the list"
+                f"the pin: start it, or remove it from the list",
             )
         if pin or needs_new_pin:
             pin = layout
@@ -191,16 +217,16 @@ class _Setup:
         detail += ", pinned" if pin else ""
         detail += f"; not writable on {', '.join(closed)}" if closed else ""
         detail += f"; {type_note}" if type_note else ""
-        if problem := self._wrong_type(name, kind, holders) or _wrong_queues(holders, pin):
-            return SetupStatus.FAILED, f"{detail}; {problem}"
+        if fault := self._wrong_type(name, kind, holders) or _wrong_queues(holders, pin):
+            return fault.result(name, detail)
         if pin and not (missing and self.options.dry_run) and not self._is_pin_served(name):
-            problem = "a name server ignores the pin: set orderMessageEnable=true on all of them"
-            return SetupStatus.FAILED, f"{detail}; {problem}"
+            fix = "set orderMessageEnable=true on all of them"
+            return _Fault("a name server ignores the pin", fix).result(name, detail)
         differences = self._differences(layout)
         if len(layout) > 1 and not pin:
             differences.append("not pinned, so a stopped broker reorders events")
         status = SetupStatus.DIFFERS if differences else SetupStatus.EXISTS
-        return self._created if missing else status, "; ".join([detail, *differences])
+        return result(self._created if missing else status, "; ".join([detail, *differences]))
 
     def _new_type(self, kind: str, brokers: Collection[str]) -> tuple[str | None, str]:
         """Return the type to set on these brokers, if any, and a note for the result."""
@@ -225,15 +251,16 @@ class _Setup:
             wanted.append(f"moved to {', '.join(self.options.broker_names)}")
         return [f"not {change}, which would reorder events" for change in wanted]
 
-    def _wrong_type(self, name: str, kind: str, holders: Mapping[str, _Topic]) -> str | None:
+    def _wrong_type(self, name: str, kind: str, holders: Mapping[str, _Topic]) -> _Fault | None:
         for broker, found in holders.items() if self.uses_proxy else ():
             # A MIXED topic accepts every type. NORMAL is for a foreign topic, which may be FIFO.
             if found.type not in {None, kind, "MIXED"} and (kind, found.type) != ("NORMAL", "FIFO"):
-                return (
-                    f"it has type {found.type}, but needs {kind}; if no other client needs that "
-                    f"type, run: {self._mqadmin('updateTopic', broker)} -t {name} "
+                return _Fault(
+                    f"it has type {found.type}, but needs {kind}",
+                    "if no other client needs that type, run: "
+                    f"{self._mqadmin('updateTopic', broker)} -t {name} "
                     f"-r {found.read_queues} -w {found.write_queues} -p {found.permission} "
-                    f"-a +message.type={kind}"
+                    f"-a +message.type={kind}",
                 )
         return None
 
@@ -310,15 +337,19 @@ class _Setup:
         return f"mqadmin {command} -n '{self.client.name_servers}' -b {host}:{port}"
 
 
-def _wrong_queues(holders: Mapping[str, _Topic], pin: Mapping[str, int]) -> str | None:
+def _wrong_queues(holders: Mapping[str, _Topic], pin: Mapping[str, int]) -> _Fault | None:
     for broker, found in holders.items():
         if pin.get(broker, 0) > found.write_queues:
-            return f"the pin lists {pin[broker]} queues on {broker}, which has {found.write_queues}"
+            return _Fault(
+                f"the pin lists {pin[broker]} queues on {broker}, which has {found.write_queues}"
+            )
         written = pin.get(broker, 0) if pin else found.write_queues
         if found.is_writable and found.read_queues < written:
-            return (
+            return _Fault(
                 f"only {found.read_queues} of {written} queues on {broker} are read, so consumers "
-                f"miss events; raise the read queue count with mqadmin updateTopic"
+                "miss events",
+                "raise the read queue count with mqadmin updateTopic",
+                blocks_reading=True,
             )
     return None
 

@@ -69,6 +69,53 @@ class MissingResource(Finding):
     """A missing topic, queue or group, which ``pragmatic-ddd topics create`` may create."""
 
 
+@attrs.frozen(kw_only=True)
+class TopicFinding(Finding):
+    """A finding about one topic. Its fix and its severity are those for the topic's owner.
+
+    ``doctor`` replaces them if the service only reads the topic.
+
+    Attributes:
+        topic: The topic's name.
+        blocks_reading: Whether consumers cannot read all of the topic's messages.
+        reader_fix: What a consumer can do without changing the topic, if anything.
+    """
+
+    check: str = "topics"
+    topic: str = attrs.field(repr=False)
+    blocks_reading: bool = attrs.field(default=False, repr=False)
+    reader_fix: str | None = attrs.field(default=None, repr=False)
+
+
+@attrs.frozen(kw_only=True)
+class MissingTopic(TopicFinding, MissingResource):
+    """A topic that does not exist."""
+
+    blocks_reading: bool = attrs.field(default=True, repr=False)
+    reader_fix: str | None = attrs.field(default="check its name", repr=False)
+
+
+@attrs.frozen
+class Note(Problem):
+    """An observation that can be normal. It is not a finding, so it never fails ``doctor``."""
+
+    severity: Severity = Severity.WARNING
+
+
+@attrs.frozen
+class RunningState(Problem):
+    """A subscriber's pause, failures, backlog or dead letters, which a new release may repair.
+
+    A deploy cannot skip its check, which also compares the stored work with the new code.
+
+    Attributes:
+        skipped_with: Another check. Skipping that also omits this warning.
+    """
+
+    severity: Severity = Severity.WARNING
+    skipped_with: str = attrs.field(default="consumer-lag", kw_only=True)
+
+
 def warning(problem: str, fix: str) -> Problem:
     """Return a problem that does not fail ``doctor``."""
     return Problem(problem, fix, Severity.WARNING)

@@ -83,3 +83,16 @@ class SetupResult:
     name: str
     status: SetupStatus
     detail: str
+
+
+@attrs.frozen
+class FaultyTopic(SetupResult):
+    """The result for a topic with a fault that only its owner should repair.
+
+    Attributes:
+        description: The detail without the repair.
+        blocks_reading: Whether consumers cannot read all of the topic's messages.
+    """
+
+    description: str = attrs.field(repr=False)
+    blocks_reading: bool = attrs.field(default=False, repr=False)
