@@ -2,7 +2,7 @@
 
 import datetime as dt
 import functools
-from collections.abc import Coroutine
+from collections.abc import Collection, Coroutine
 from typing import Any
 
 import attrs
@@ -128,6 +128,8 @@ class Administration:
         return purge() if self.wiring.async_engine is None else greenlet_spawn(purge)
 
     def create_topics(self, options: TopicOptions) -> list[SetupResult]:
+        from pragmatic_ddd_app.topic_ownership import foreign_topics, result_for_service
+
         messaging, store = self.wiring.messaging, self.wiring.store
         manager = messaging.administrator(consumes=bool(self.subscriptions.declared))
         if options.start_from is not None:
@@ -135,8 +137,10 @@ class Administration:
                 manager, has_group=bool(messaging.group and self.subscriptions.declared)
             )
         results: list[SetupResult] = []
+        foreign: Collection[str] = ()
         if offers(manager, ICreatesTopics):
             topics = self.subscriptions.topics(["consume"], published=True)
+            foreign = foreign_topics(messaging, self.subscriptions)
             results += manager.create_topics(topics, options)
         if options.start_from is not None and offers(manager, ISetsStartPositions):
             consumed = self.subscriptions.topics(["consume"], published=False)
@@ -144,7 +148,7 @@ class Administration:
         is_possible = not (database_problem(store) or broker_problem(messaging.inspected))
         if is_possible and is_in_use(store, self.wiring.settings):
             results += self.wiring.connector().create_topics(options)
-        return results
+        return [result_for_service(result, foreign) for result in results]
 
 
 def _check_start_from(manager: object, *, has_group: bool) -> None:

@@ -181,7 +181,8 @@ def _falling_behind(subscribers: Sequence[SubscriberStatus]) -> Iterator[StatusP
     busy = [status for status in unlimited if status.activity != "slow"]
     throttled = [status for status in behind if status.has_rate_limit]
     slow_advice = (
-        "A call is slow. If it hangs, skip its event and set `timeout`. "
+        "A call is slow. If it hangs, set `timeout`, and skip its event only if that "
+        "should never be handled. "
         "Otherwise, raise `concurrency`."
     )
     for affected, advice in (

@@ -66,6 +66,10 @@ def doctor(
 
     It lists each check as `ok`, `skipped`, `warning` or `error`. It exits with 1 for an error, and
     with --strict also for a warning. With `--skip broker`, no check connects to the broker.
+
+    `--skip dead-letters` also omits the dead letters of durable subscribers. `--skip consumer-lag`
+    also omits their pauses, failures and backlogs, and overdue timers. With both, `deliveries` and
+    `timers` still report the stored work that the code would leave behind.
     """
     if unknown := [name for name in skip or () if name not in CHECKS]:
         problem = f"--skip: expected one of {', '.join(CHECKS)}, got {unknown[0]!r}"

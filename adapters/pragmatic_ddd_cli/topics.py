@@ -76,6 +76,10 @@ def create(
     and reorder their events. So it is safe to run on every deploy. Without Kafka or RocketMQ, it
     creates nothing and exits with 0.
 
+    It also creates a topic that the service only reads, so that a consumer can start before the
+    producer. The result says so: check that topic's name, and agree on its layout with its owner.
+    Such a topic is `failed` only if it cannot be created or read.
+
     The JSON result has `ok`, `dry_run` and `results` (each with `kind`, `name`, `status` and
     `detail`). The kind is `topic`, `group`, or with --from `position`, under the name of its topic.
     The status is `created`, `exists`, `differs` or `failed`, or `missing` in a dry run.

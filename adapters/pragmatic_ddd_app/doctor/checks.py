@@ -67,6 +67,7 @@ from pragmatic_ddd_app.doctor.subscriber_checks import (
 from pragmatic_ddd_app.handlers.durable import DurableHandlers
 from pragmatic_ddd_app.registry.format_checks import java_warnings
 from pragmatic_ddd_app.service_scope import SINGLETON_PROBLEM, SingletonCheck
+from pragmatic_ddd_app.topic_ownership import finding_for_service, foreign_topics
 from pragmatic_ddd_app.wiring.arguments import ALL_ROLES, checked_roles
 from pragmatic_ddd_app.wiring.cdc import broker_problem, database_problem, is_in_use
 from pragmatic_ddd_app.wiring.messaging import ConsumerConfig
@@ -145,9 +146,9 @@ class ApplicationChecks:
             "timers": self._timers,
             "consumer-lag": self._consumer_lag,
         }
-        if not self._asks_broker:
-            skip = [*skip, "topics", "consumer-lag"]
-        return [self._with_details(result) for result in self.database.run_with(checks, skip)]
+        implied = () if self._asks_broker else ("topics", "consumer-lag")
+        results = self.database.run_with(checks, skip, implied)
+        return [self._with_details(result) for result in results]
 
     def _with_details(self, result: CheckResult) -> CheckResult:
         """Add the facts that ``doctor`` prints although they are not problems."""
@@ -179,7 +180,8 @@ class ApplicationChecks:
             more = " or more" if len(letters) == _MAX_COUNTED_LETTERS else ""
             yield warning(
                 f"group {queue.group} has {count}{more}, such as {first.id}: {first.error}",
-                "see the cause with `pragmatic-ddd dead-letters list`, then redrive or discard",
+                "see the cause with `pragmatic-ddd dead-letters list`, then redrive them; if you "
+                "discard them instead, they are never handled",
             )
 
     def _aggregates(self) -> Iterator[Problem]:
@@ -321,13 +323,14 @@ class ApplicationChecks:
 
     def _deliveries(self) -> Iterator[Problem]:
         read = self.database.read_if_permitted
+        if (durable := self.subscriptions.durable) is not None:
+            yield from durable.server_problems(self.roles)
         with contextlib.suppress(CheckSkippedError):  # the start skips it too
             yield from read(move_problems, self.subscriptions)
         mismatches = read(self.comparison.subscribers)
         yield from mismatches
         with contextlib.suppress(CheckSkippedError):  # a service without sagas needs no grant
             yield from read(self.comparison.sagas)
-        durable = self.subscriptions.durable
         if durable is not None and durable.group:
             self._skip_without(durable.tables.of_subscribers)
             reported = {mismatch.subscription for mismatch in mismatches if mismatch.subscription}
@@ -394,11 +397,12 @@ class ApplicationChecks:
             return None
         try:
             topics = self.subscriptions.topics(self.roles, published=True)
+            foreign = foreign_topics(self.messaging, self.subscriptions) if self.consumers else ()
         except PragmaticError as error:
             fix = "give every event a valid topic"
             unrouted = Finding(check="topics", severity=Severity.ERROR, problem=str(error), fix=fix)
             return [unrouted, *manager.diagnose([])]
-        findings = manager.diagnose(topics)
+        findings = [finding_for_service(found, foreign) for found in manager.diagnose(topics)]
         return list(map(_with_command, findings) if offers(manager, ICreatesTopics) else findings)
 
     def _from_broker(self, check: str) -> Iterator[Problem]:

@@ -225,8 +225,8 @@ class StoredWorkComparison:
                 yield Mismatch(
                     problem=f"{_subject(group, name)} has {counted(count, 'unfinished event')}, "
                     "which this application does not handle without durable=True",
-                    fix="run it with durable=True until they are finished, or drop them with "
-                    + _remove_command(group, name),
+                    fix="run it with durable=True until they are finished, or drop them "
+                    "unhandled with " + _remove_command(group, name),
                     severity=Severity.ERROR,
                     count=count,
                     is_served=_is_served(group, name),
@@ -273,8 +273,8 @@ class StoredWorkComparison:
         return Mismatch(
             problem=f"{_subject(group, name)} is not declared, but events are still stored for it"
             + _unfinished(count),
-            fix=f"{_rename_fix(name)}; if it was removed, drop its events after the deploy with "
-            f"{_remove_command(group, name)}; {_elsewhere_fix(name)}",
+            fix=f"{_rename_fix(name)}; {_elsewhere_fix(name)}; if it was removed, drop its "
+            f"unhandled events after the deploy with {_remove_command(group, name)}",
             count=count,
             is_served=_is_served(group, name),
             subscription=(name, None),
@@ -288,9 +288,9 @@ class StoredWorkComparison:
             problem=f"{_subject(group, name)} has no handler for {event_type} but is still "
             "subscribed to it, so each such event blocks the later events of its aggregate"
             + _unfinished(count),
-            fix="restore the handler or the event's alias, or drop these events after the deploy "
-            f"with {_remove_command(group, name, '--event-type', event_type)}; "
-            + _elsewhere_fix(name),
+            fix=f"restore the handler or the event's alias; {_elsewhere_fix(name)}; otherwise, "
+            "drop these unhandled events after the deploy with "
+            + _remove_command(group, name, "--event-type", event_type),
             count=count,
             is_served=_is_served(group, name, event_type),
             subscription=(name, event_type),
@@ -410,7 +410,8 @@ def _undeclared_schedule(row: TimerRow, *, is_served: bool) -> Mismatch:
     return Mismatch(
         problem=f"recurring event {row['name']!r} of {row['event_type']} is not declared, so this "
         "code does not fire its timer",
-        fix="restore its app.recurring(...) or cron(...), or drop it after the deploy with "
+        fix="restore its app.recurring(...) or cron(...), or, if it should never fire again, "
+        "drop it after the deploy with "
         f"{_command('timers', 'cancel', row['message_id'])}; {_elsewhere_fix(row['name'])}",
         is_served=is_served,
     )

@@ -161,7 +161,8 @@ class DecodingCheck:
             example = row["message_id"]
             yield Problem(
                 f"cannot fire {timers}, such as {example}: {problem.problem}",
-                f"{problem.fix}; or drop each one, as in `pragmatic-ddd timers cancel {example}`",
+                f"{problem.fix}; or, if they should never fire, drop each one, as in "
+                f"`pragmatic-ddd timers cancel {example}`",
                 problem.severity,
             )
 
@@ -202,7 +203,8 @@ def _delivery_fix(
     subscriber = sample.subscriber
     arguments = [message_id, "--subscriber", subscriber.name, "--group", subscriber.group]
     return (
-        f"{fix}; or drop each one, as in `pragmatic-ddd skip {shlex.join(arguments)} --reason TEXT`"
+        f"{fix}; or, if the subscriber should never handle them, drop each one, as in "
+        f"`pragmatic-ddd skip {shlex.join(arguments)} --reason TEXT`"
     )
 
 
@@ -211,5 +213,5 @@ def _outbox_fix(error: Exception, payload_fix: str) -> str:
         return f"{_REGISTER}, or let the running release send these events first"
     return (
         f"{payload_fix}; if the row itself is wrong, inspect it with `pragmatic-ddd show`, and "
-        "repair or skip it"
+        "repair it, or skip it so that it is never sent"
     )

@@ -12,8 +12,8 @@ from typing import Any
 import sqlalchemy as sa
 from sqlalchemy.orm import Mapper
 
+from pragmatic_ddd.application.diagnosis import Note
 from pragmatic_ddd.domain import Entity
-from pragmatic_ddd_sqlalchemy.operations.doctor.delivery_checks import Note
 from pragmatic_ddd_sqlalchemy.session.structure.children import (
     Relationship,
     declared_relationships,

@@ -6,8 +6,8 @@ from typing import Any
 
 from sqlalchemy.orm import Mapper
 
+from pragmatic_ddd.application.diagnosis import Note
 from pragmatic_ddd.domain.invariants import invariants_of
-from pragmatic_ddd_sqlalchemy.operations.doctor.delivery_checks import Note
 from pragmatic_ddd_sqlalchemy.session.structure.children import (
     CHILD,
     Relationship,

@@ -26,7 +26,8 @@ _SAMPLE_INTERVAL_SECONDS = 0.5
 _SAMPLING_SECONDS = 5.0
 _CATCH_UP = (
     "check that a consumer is running (`pragmatic-ddd run`), and look for a failing or slow "
-    "handler in its log; if it is only busy, raise its concurrency as the broker's guide describes"
+    "handler in its log; if it is only busy, run more consumers, up to one for each partition or "
+    "queue, or raise the setting consumer-threads, which every broker except Redis has"
 )
 
 

@@ -21,7 +21,8 @@ _misuse = MisuseLog(__name__)
 
 ARCHIVE_ADVICE = (
     "pass archive=True to Application, or archive= to a custom store; to stop archiving, remove "
-    "that argument from every process, and then rename or drop the archive table"
+    "that argument from every process, and then rename the archive table, or drop it to delete "
+    "the archived events"
 )
 
 _DEFAULT_ARCHIVE = "outbox_archive"

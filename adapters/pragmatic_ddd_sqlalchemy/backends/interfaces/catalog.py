@@ -8,6 +8,7 @@ from typing import Any, Protocol
 import attrs
 import sqlalchemy as sa
 
+from pragmatic_ddd.application.diagnosis import Problem
 from pragmatic_ddd_sqlalchemy.primitives.outbox_indexes import (
     BLOCKING,
     DUE,
@@ -68,6 +69,10 @@ class ICatalog(Protocol):
     @abstractmethod
     def supports(self, dialect: sa.Dialect) -> bool:
         """Return whether the connected server is new enough for the library's SQL."""
+
+    def delivery_problems(self, dialect: sa.Dialect) -> Iterator[Problem]:
+        """Check that the connected server, which supports the outbox, can also store deliveries."""
+        return iter(())
 
     @abstractmethod
     def schema_in_use(self, connection: sa.Connection, table_name: str) -> str | None:

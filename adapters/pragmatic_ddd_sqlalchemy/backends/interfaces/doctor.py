@@ -104,10 +104,16 @@ class IDatabaseChecks(Protocol):
     def isolation_problems(self, connection: sa.Connection) -> Iterable[Problem]:
         """Check how transactions affect each other. The connection is not in AUTOCOMMIT."""
 
+    def setting_problems(self, connection: sa.Connection) -> Iterable[Problem]:
+        """Find the other settings that make the library's statements fail or lose their order."""
+        return ()
+
 
 def read_only_server(setting: str) -> Problem:
     """Return the problem of a server that this setting makes read-only."""
-    return Problem("the database is read-only", f"use the primary, or turn off {setting}")
+    # Turning the setting off on a replica would let it diverge from its primary.
+    fix = f"use the primary; if this is the primary, ask its administrator why {setting} is on"
+    return Problem("the database is read-only", fix)
 
 
 def slow_isolation_level(level: str) -> Problem:

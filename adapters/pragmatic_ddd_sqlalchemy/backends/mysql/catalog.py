@@ -6,6 +6,7 @@ from typing import Any
 import sqlalchemy as sa
 from sqlalchemy.dialects import mysql
 
+from pragmatic_ddd.application.diagnosis import Problem
 from pragmatic_ddd_sqlalchemy.backends.interfaces.catalog import (
     AnyType,
     ICatalog,
@@ -18,6 +19,8 @@ from pragmatic_ddd_sqlalchemy.primitives.outbox_indexes import (
 )
 
 _MICROSECONDS = 6
+# Their JSON_TABLE turns a JSON null into the text 'null', so a new queue looks claimed.
+_WITHOUT_DELIVERIES = ((8, 0, 19), (8, 0, 20))
 # Without the aliases, MySQL returns the column names in upper case.
 _COLUMNS = sa.text("""
 SELECT column_name AS name, collation_name AS collation,
@@ -45,6 +48,15 @@ class MySqlCatalog(ICatalog):
     def supports(self, dialect: sa.Dialect) -> bool:
         oldest = (10, 6) if is_mariadb(dialect) else (8, 0, 19)
         return (dialect.server_version_info or ()) >= oldest
+
+    def delivery_problems(self, dialect: sa.Dialect) -> Iterator[Problem]:
+        version = (dialect.server_version_info or ())[:3]
+        if version in _WITHOUT_DELIVERIES:
+            yield Problem(
+                "durable subscribers, including those of jobs and cron, require MySQL 8.0.21 or "
+                f"newer, got {'.'.join(map(str, version))}, on which they would never run",
+                "upgrade the server",
+            )
 
     def schema_in_use(self, connection: sa.Connection, table_name: str) -> str | None:
         schema = connection.scalar(sa.text("SELECT DATABASE()"))

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.diagnosis import Problem
+from pragmatic_ddd.application.diagnosis import Note, Problem, warning
 from pragmatic_ddd_sqlalchemy.backends.interfaces.doctor import (
     IDatabaseChecks,
     IServerChecks,
@@ -28,6 +28,12 @@ _REPLICA_WAITS = sa.text("""
 SELECT time FROM information_schema.processlist
 WHERE INSTR(state, 'Waiting for semi-sync ACK') = 1 AND command IN ('Query', 'Execute')
 """)
+# Unlike SELECT, this omits the variables that a server lacks.
+_SETTINGS = sa.text("""
+SHOW VARIABLES WHERE Variable_name IN ('read_only', 'innodb_read_only', 'sql_safe_updates',
+    'log_bin', 'sql_log_bin', 'binlog_format', 'wsrep_on', 'wsrep_sync_wait')
+""")
+_SYNC_READS_AND_WRITES = 7  # the bits of wsrep_sync_wait for SELECT, UPDATE, DELETE and INSERT
 
 
 class MySqlServerChecks(IServerChecks):
@@ -61,11 +67,43 @@ class MySqlChecks(IDatabaseChecks):
     )
 
     def read_only_problems(self, connection: sa.Connection) -> Iterator[Problem]:
-        if connection.exec_driver_sql("SELECT @@read_only").scalar() not in (0, "off", "OFF"):
-            yield read_only_server("read_only")
+        settings = _settings(connection)
+        # An Aurora reader has only innodb_read_only. MariaDB 12 has more values than ON and OFF.
+        names = ("read_only", "innodb_read_only")
+        if name := next((name for name in names if settings.get(name, "OFF") != "OFF"), None):
+            yield read_only_server(name)
 
     def isolation_problems(self, connection: sa.Connection) -> Iterator[Problem]:
         level = connection.get_isolation_level()
         # REPEATABLE READ is the default, and keeps every guarantee.
         if level not in ("READ COMMITTED", "REPEATABLE READ"):
             yield slow_isolation_level(level)
+
+    def setting_problems(self, connection: sa.Connection) -> Iterator[Problem]:
+        # These are not errors, because the relay may have another account or other settings.
+        settings = _settings(connection)
+        if settings.get("sql_safe_updates") == "ON":
+            yield warning(
+                "sql_safe_updates is on, so the server rejects the statements that send events "
+                "and run subscribers",
+                'pass connect_args={"init_command": "SET sql_safe_updates = 0"} to create_engine',
+            )
+        is_logged = settings.get("log_bin") == settings.get("sql_log_bin") == "ON"
+        if is_logged and settings.get("binlog_format") == "STATEMENT":
+            yield warning(
+                "binlog_format is STATEMENT, so the server rejects the library's writes, which "
+                "use READ COMMITTED",
+                "ask the server's administrator to set binlog_format to ROW or MIXED",
+            )
+        waits = int(settings.get("wsrep_sync_wait", 0)) & _SYNC_READS_AND_WRITES
+        if settings.get("wsrep_on") == "ON" and waits != _SYNC_READS_AND_WRITES:
+            yield Note(
+                "this Galera node does not wait for the other nodes' writes (wsrep_sync_wait), so "
+                "if two nodes take writes, jobs can be reordered and a cancelled job can run",
+                "send all connections to one node at a time, or pass "
+                'connect_args={"init_command": "SET wsrep_sync_wait = 7"} to create_engine',
+            )
+
+
+def _settings(connection: sa.Connection) -> dict[str, str]:
+    return {name: str(value).upper() for name, value in connection.execute(_SETTINGS)}

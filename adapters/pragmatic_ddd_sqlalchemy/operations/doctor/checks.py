@@ -13,7 +13,9 @@ from attrs import validators
 
 from pragmatic_ddd.application.diagnosis import (
     Finding,
+    Note,
     Problem,
+    RunningState,
     Severity,
     counted,
     problem_of,
@@ -154,8 +156,12 @@ class DatabaseChecks:
         """
         return self.run_with({}, skip)
 
-    def run_with(self, others: Mapping[str, Check], skip: Collection[str]) -> list[CheckResult]:
+    def run_with(
+        self, others: Mapping[str, Check], skip: Collection[str], implied: Collection[str] = ()
+    ) -> list[CheckResult]:
         """Like ``run``, with an application's checks.
+
+        The ``implied`` checks are left out too, but that hides no finding of another check.
 
         :meta private:
         """
@@ -187,8 +193,8 @@ class DatabaseChecks:
                 self.read(lambda _: ())
             return [
                 CheckResult(check=name, skip_reason="skipped on request")
-                if name in skip
-                else self._result(name, checks.get(name, _needs_application))
+                if name in skip or name in implied
+                else self._result(name, checks.get(name, _needs_application), skip)
                 for name in CHECKS
             ]
 
@@ -223,7 +229,7 @@ class DatabaseChecks:
     def _overdue_after(self) -> dt.timedelta:
         return self._config.lease + max(self._config.poll_interval, _LONGEST_PROBE_INTERVAL)
 
-    def _result(self, name: str, check: Check) -> CheckResult:
+    def _result(self, name: str, check: Check, skip: Collection[str]) -> CheckResult:
         problems: list[Problem] = []
         reason = None
         try:
@@ -235,7 +241,8 @@ class DatabaseChecks:
                 reason = self._why_unreadable
             else:
                 problems.append(_incomplete(error, is_essential=name in _ESSENTIAL))
-        notes = tuple(problem for problem in problems if isinstance(problem, delivery_checks.Note))
+        problems = [problem for problem in problems if not _is_skipped(problem, skip)]
+        notes = tuple(problem for problem in problems if isinstance(problem, Note))
         findings = tuple(Finding.of(name, problem) for problem in problems if problem not in notes)
         return CheckResult(check=name, findings=findings, skip_reason=reason, notes=notes)
 
@@ -384,6 +391,10 @@ class DatabaseChecks:
             age = self.config.retention + _PURGE_MARGIN
             found = self.read(row_checks.unpurged_rows, table, age)
         return [warning(f"no relay seems to be running: {text}", _START_RELAY) for text in found]
+
+
+def _is_skipped(problem: Problem, skip: Collection[str]) -> bool:
+    return isinstance(problem, RunningState) and problem.skipped_with in skip
 
 
 def _connected(work: Callable[[sa.Connection], Iterable[T]]) -> Callable[[sa.Engine], list[T]]:

@@ -4,10 +4,9 @@ import datetime as dt
 import shlex
 from collections.abc import Collection, Iterator, Sequence
 
-import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.diagnosis import Problem, Severity, counted, warning
+from pragmatic_ddd.application.diagnosis import Note, Problem, RunningState, counted, warning
 from pragmatic_ddd_sqlalchemy.deliveries.orphans import count_orphans
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
 from pragmatic_ddd_sqlalchemy.operations.stalls import STALLED_AFTER
@@ -19,13 +18,6 @@ from pragmatic_ddd_sqlalchemy.operations.subscriber_status import (
 
 _OLD_BACKLOG = dt.timedelta(minutes=5)
 _MAX_NAMED_SUBSCRIBERS = 5
-
-
-@attrs.frozen
-class Note(Problem):
-    """An observation that can be normal. It is not a finding, so it never fails ``doctor``."""
-
-    severity: Severity = Severity.WARNING
 
 
 def delivery_problems(
@@ -46,10 +38,12 @@ def delivery_problems(
             already reported as missing from the code.
         outbox: The table in which to count the subscribers' unsent events.
     """
+    # Without the code, which names the group, an unserved subscriber is the only sign of a rename.
+    report_unserved = warning if group is None else RunningState
     without_worker: dict[str, list[SubscriberStatus]] = {}
     for status in subscriber_statuses(tables, group, 1, connection, outbox=outbox):
         if orphans := count_orphans(connection, tables, status.group, status.name):
-            yield warning(
+            yield RunningState(
                 f"{_subject(status)} has {counted(orphans, 'event')} without a queue, which no "
                 "worker will claim in order; a MySQL proxy could cause this up to release 0.4.0",
                 "upgrade all processes of that group, and restart a worker, which requeues them",
@@ -60,11 +54,11 @@ def delivery_problems(
         if (status.name, None) in reported:
             continue
         if len(status.unserved) == len(status.last_served):
-            yield _unserved(status, None)
+            yield report_unserved(*_unserved(status, None))
             continue
         for event_type in sorted({*status.unserved, *status.withdrawn}):
             if (status.name, event_type) not in reported:
-                yield _unserved(status, event_type)
+                yield report_unserved(*_unserved(status, event_type))
         if not status.has_worker:
             without_worker.setdefault(status.group, []).append(status)
     yield from map(_missing_workers, without_worker.values())
@@ -104,20 +98,21 @@ def _backlog_problems(status: SubscriberStatus) -> Iterator[Problem]:
         # Nothing waits for a cron tick, a job without a key or an unordered event.
         is_blocking = any(blocked.waiting for blocked in status.blocked)
         effect = "; until then, later events of the same aggregate wait" if is_blocking else ""
-        yield warning(
+        yield RunningState(
             f"{_subject(status)} has {letters}, such as {first.message_id}: {first.error}",
             f"fix the cause and run `pragmatic-ddd replay --subscriber {_arguments(status)} "
-            f"--all`, or skip them{effect}",
+            f"--all`, or skip those that it should never handle{effect}",
+            skipped_with="dead-letters",
         )
     if status.keeps_failing:
-        yield warning(
+        yield RunningState(
             f"{_subject(status)} has failed {status.consecutive_failures} times in a row, and "
             "cron or latest_only replaces each failing event with a later one",
             "fix the cause, which `pragmatic-ddd list --subscriber "
             f"{_arguments(status)} --status skipped` shows; the next success ends this warning",
         )
     if status.read_model is not None and status.read_model.is_stalled:
-        yield warning(
+        yield RunningState(
             f"{_subject(status)} is paused, and {status.build_progress}",
             "fix the cause of that error, and a worker will retry the load. To cancel a rebuild "
             f"that has changed nothing, run `pragmatic-ddd subscribers resume {_arguments(status)}`"
@@ -125,24 +120,24 @@ def _backlog_problems(status: SubscriberStatus) -> Iterator[Problem]:
             else "start a worker that declares it with read_model and can receive events",
         )
     elif status.pause_error:
-        yield warning(
+        yield RunningState(
             f"{_subject(status)} is paused by an error: {status.pause_error}",
             "fix the cause of that error, and the subscriber will resume",
         )
     elif status.paused:
-        yield warning(
+        yield RunningState(
             f"{_subject(status)} is paused by an operator",
             f"run `pragmatic-ddd subscribers resume {_arguments(status)}`",
         )
     elif status.is_stalled:
-        yield warning(
+        yield RunningState(
             f"{_subject(status)} has due events and a worker, but nothing has succeeded for "
             f"{STALLED_AFTER.total_seconds():.0f} s",
             "find out why its workers restart or its calls fail, for example a lack of memory or "
             "a failing liveness probe",
         )
     elif status.oldest_pending_age > _OLD_BACKLOG and status.state == "active":
-        yield warning(
+        yield RunningState(
             f"{_subject(status)} has {counted(status.pending, 'pending event')}, and the oldest "
             f"has waited for {status.oldest_pending_age.total_seconds():.0f} s",
             "it waits for its rate limit, so more workers would not help: raise the limit"
@@ -152,7 +147,8 @@ def _backlog_problems(status: SubscriberStatus) -> Iterator[Problem]:
         )
 
 
-def _unserved(status: SubscriberStatus, event_type: str | None) -> Problem:
+def _unserved(status: SubscriberStatus, event_type: str | None) -> tuple[str, str]:
+    """Return the problem and its fix."""
     if event_type is None:
         detail = f", which has {counted(status.pending + status.failed, 'unfinished event')}"
         if status.in_outbox:
@@ -161,13 +157,13 @@ def _unserved(status: SubscriberStatus, event_type: str | None) -> Problem:
     else:
         detail = f" for {event_type}, so each such event blocks its aggregate"
         option = f" --event-type {shlex.quote(event_type)}"
-    return warning(
-        f"no process serves {_subject(status)}{detail}",
+    fix = (
         "start a consuming process of that group, which may be another service's; if the "
         "subscriber or its group was renamed, run doctor with --app for the command that keeps its "
-        "events; if the subscription has left the code, drop them with "
-        f"`pragmatic-ddd subscribers remove {_arguments(status)}{option}`",
+        "events; if the subscription has left the code, drop its unhandled events with "
+        f"`pragmatic-ddd subscribers remove {_arguments(status)}{option}`"
     )
+    return f"no process serves {_subject(status)}{detail}", fix
 
 
 def _subject(status: SubscriberStatus) -> str:

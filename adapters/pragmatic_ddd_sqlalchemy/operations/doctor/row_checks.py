@@ -89,8 +89,8 @@ def dead_letter_problems(table: sa.Table, connection: sa.Connection) -> Iterator
         count, message_id, error = found
         yield warning(
             f"the outbox has {counted(count, 'dead letter')}, such as {message_id}: {error}",
-            "fix the cause and run `pragmatic-ddd replay --all`, or skip them; until then, "
-            "later events of the same aggregate wait",
+            "fix the cause and run `pragmatic-ddd replay --all`, or skip those that should never "
+            "be sent; until then, later events of the same aggregate wait",
         )
 
 
@@ -103,7 +103,8 @@ def oversized_rows(
         yield Problem(
             f"the broker's limit of {limit_bytes} bytes is too low for "
             f"{counted(count, 'unsent event')}, such as {message_id}",
-            f"{remedy}, or `pragmatic-ddd skip` each one once it is a dead letter",
+            f"{remedy}, or `pragmatic-ddd skip` each one once it is a dead letter, so that it is "
+            "never sent",
         )
 
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 import sqlalchemy as sa
 from sqlalchemy.exc import DBAPIError
 
-from pragmatic_ddd.application.diagnosis import Problem, Severity, warning
+from pragmatic_ddd.application.diagnosis import Note, Problem, Severity, warning
 from pragmatic_ddd_sqlalchemy.backends.interfaces.doctor import IServerChecks, quoted
 from pragmatic_ddd_sqlalchemy.backends.interfaces.errors import server_code
 from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
@@ -15,7 +15,6 @@ from pragmatic_ddd_sqlalchemy.connections.row_security import hidden_rows
 from pragmatic_ddd_sqlalchemy.connections.timeouts import is_behind_pooler
 from pragmatic_ddd_sqlalchemy.errors import POOLER_ADVICE, is_denied, is_read_only
 from pragmatic_ddd_sqlalchemy.operations.aggregate_index import needs_aggregate_index
-from pragmatic_ddd_sqlalchemy.operations.doctor.delivery_checks import Note
 from pragmatic_ddd_sqlalchemy.primitives.outbox_indexes import (
     AGGREGATE_INDEX,
     OUTBOX_DDL,
@@ -124,7 +123,7 @@ def unused_archive(outbox: sa.Table, connection: sa.Connection) -> Iterator[Prob
 
 
 def isolation_problems(connection: sa.Connection) -> Iterator[Problem]:
-    """Check how transactions begin."""
+    """Check how transactions begin, and the settings of their sessions."""
     if is_autocommit(connection):
         yield Problem(
             "the connection is in AUTOCOMMIT, so events cannot be stored or claimed atomically",
@@ -132,6 +131,7 @@ def isolation_problems(connection: sa.Connection) -> Iterator[Problem]:
         )
     else:
         yield from backend_of(connection.dialect).doctor.isolation_problems(connection)
+    yield from backend_of(connection.dialect).doctor.setting_problems(connection)
 
 
 def pooler_problems(connection: sa.Connection) -> Iterator[Problem]:
@@ -185,7 +185,9 @@ def long_transactions(
         yield warning(
             f"session {session} of user {user} has had a transaction open for {seconds:.0f} s, "
             "which keeps old row versions and slows down claims",
-            f"commit or roll it back, or end it with {server.end_session.format(session)}",
+            "let it finish, or ask its user to commit or roll it back. Unless it is a backup or a "
+            "migration, you can end it, which loses its uncommitted changes: "
+            + server.end_session.format(session),
         )
 
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.diagnosis import Problem, counted, warning
+from pragmatic_ddd.application.diagnosis import Problem, RunningState, counted
 from pragmatic_ddd.ports.timers import TimerKind
 from pragmatic_ddd_sqlalchemy.durable.rows import StoredTime, TimerRow, TimerType
 from pragmatic_ddd_sqlalchemy.operations.timer_operations import TimerFilter, select_timers
@@ -60,12 +60,12 @@ def overdue_timers(timers: TimerRows, connection: sa.Connection) -> Iterator[Pro
             cause = f"their sagas have earlier events to handle; one {cause}"
             fix = (
                 f"see what delays that event with `pragmatic-ddd show {shlex.join(arguments)}`, "
-                "and replay or skip any dead letter"
+                "and replay any dead letter, or skip it if the saga should never handle it"
             )
-        yield warning(
+        yield RunningState(
             f"{describe(overdue, overdue['found'])} should have fired up to "
             f"{(now - utc(overdue['since'])).total_seconds():.0f} s ago: {cause}",
-            f"{fix}; or cancel what "
+            f"{fix}; or, if they should never fire, cancel what "
             f"`pragmatic-ddd timers list --overdue {options_for(overdue)}` shows",
         )
 

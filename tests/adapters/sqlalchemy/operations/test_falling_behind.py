@@ -219,7 +219,7 @@ def test_the_warning_names_a_slow_call_as_the_cause(shop, cli):
 
     result = cli("status --check --database", shop.url)
 
-    assert f"{WARNING} A call is slow. If it hangs, skip its event and set `timeout`." in result.out
+    assert f"{WARNING} A call is slow. If it hangs, set `timeout`, and skip" in result.out
     assert result.code == 0, "a long call is valid, and looks the same"
 
 

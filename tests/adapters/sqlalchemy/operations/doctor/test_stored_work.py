@@ -83,8 +83,9 @@ def run(cli, monkeypatch):
 
 
 def findings(app, check="deliveries", roles=None):
-    results = app.run_checks(skip=set(CHECKS) - {check}, roles=roles)
-    return [finding for result in results for finding in result.findings]
+    # Skipping the other two would omit some of this check's findings.
+    skip = set(CHECKS) - {check, "dead-letters", "consumer-lag"}
+    return list(app.run_checks(skip=skip, roles=roles)[CHECKS.index(check)].findings)
 
 
 def stop_serving(database, *where, ago=dt.timedelta(seconds=40)):
