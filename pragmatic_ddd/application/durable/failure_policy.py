@@ -15,6 +15,10 @@
 The first line and an early commit apply to a whole batch. After any other failure, a batch is split
 in halves until the failing event is alone. A timeout also makes later batches smaller.
 
+An error of ``pause_on`` does not pause the subscriber if its event has already waited without using
+an attempt, unless that event is the probe. Its own address may be gone, and each retry would stall
+the other events. A batch with such an event is split.
+
 A payload is invalid if the serializer raises ``EventDeserializationError``. Its other exceptions,
 and the network and file errors of codecs and upcasters, count as the handler's.
 """
@@ -92,6 +96,11 @@ class FailurePolicy:
         if gives_up or is_unplaced(error, delivery.message.message_id) or is_last_attempt:
             return DEAD_LETTER
         return retrying(self.delay(self.retry, delivery.attempts + 1), counted=True)
+
+
+def has_waited(delivery: ClaimedDelivery) -> bool:
+    """Return whether a delivery has had a failure that used no attempt."""
+    return delivery.failures > delivery.attempts
 
 
 def retrying(delay: dt.timedelta, *, counted: bool = False) -> DeliveryResult:

@@ -36,6 +36,7 @@ from pragmatic_ddd.application.durable.failure_policy import (
     DEAD_LETTER,
     Delay,
     FailurePolicy,
+    has_waited,
     retrying,
 )
 from pragmatic_ddd.application.durable.handler_caller import (
@@ -448,16 +449,26 @@ class _Attempt:
             if self.policy.is_outage_or_shutdown(error):
                 return self._retry_uncounted(batch, error, call)
             if self.handler.retry.pauses(error):
-                failures = [
-                    self._failure(item, error, self.policy.during_pause(item.delivery), call)
-                    for item in first_of_each_queue(batch)
-                ]
-                return StepOutcome(failures=failures, pause=self.policy.pause(error))
+                return self._follow_pause_on(batch, error, call)
         if len(batch) > 1:
             self._log_split(batch, error, call)
             return StepOutcome(to_split=batch)
         result = self.policy.own_failure(batch[0].delivery, error)
         return StepOutcome(failures=[self._failure(batch[0], error, result, call)])
+
+    def _follow_pause_on(
+        self, batch: Sequence[Item], error: Exception, call: Failed | None
+    ) -> StepOutcome:
+        """Pause the subscriber, unless the error may come from an event that always fails."""
+        pauses = batch[0].queue.is_probe or not any(has_waited(item.delivery) for item in batch)
+        if not pauses and len(batch) > 1:  # no probe will separate that event from the others
+            self._log_split(batch, error, call)
+            return StepOutcome(to_split=batch)
+        failures = [
+            self._failure(item, error, self.policy.during_pause(item.delivery), call)
+            for item in first_of_each_queue(batch)
+        ]
+        return StepOutcome(failures=failures, pause=self.policy.pause(error) if pauses else None)
 
     def _uncounted_failure(
         self, item: Item, error: Exception, call: Failed | None = None

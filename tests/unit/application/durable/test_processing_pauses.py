@@ -64,3 +64,46 @@ def test_a_pause_that_cannot_be_stored_still_ends_the_claim(harness):
 
     assert harness.process(claimed, retry=PAUSING)
     assert progress(claimed) == [(0, "wait 5 s")]
+
+
+def test_an_event_that_has_waited_is_retried_without_a_new_pause_or_an_attempt(harness):
+    claimed = queues("a1", failures=1)
+    harness.actions["a1"] = ConnectionError()
+
+    assert not harness.process(claimed, retry=PAUSING)
+    assert progress(claimed) == [(0, "wait 10 s")]
+    assert harness.store.probes == {}  # nor does it end the pause of another process
+
+
+def test_an_event_that_has_only_used_attempts_starts_a_pause(harness):
+    harness.actions["a1"] = ConnectionError()
+
+    assert harness.process(queues("a1", failures=2, attempts=2), retry=PAUSING)
+
+
+def test_an_event_that_has_waited_continues_the_pause_as_its_probe(harness):
+    harness.actions["a1"] = ConnectionError()
+
+    assert harness.process([queue_of(a_delivery("a1", failures=1), is_probe=True)], retry=PAUSING)
+    assert describe(harness.store.probes["ship"]) == "wait 5 s"
+
+
+@pytest.mark.parametrize("failures", [0, 1])
+def test_an_event_that_has_waited_does_not_hold_back_the_rest_of_its_batch(harness, failures):
+    claimed = [*queues("a1", failures=1), *queues("b1", failures=failures)]
+    harness.actions["a1"] = ConnectionError()
+
+    assert not harness.process(claimed, retry=PAUSING)
+    assert progress(claimed) == [(0, "wait 10 s"), (1, None)]
+
+
+@pytest.mark.parametrize(("failures", "delay"), [(0, "wait 5 s"), (1, "wait 10 s")])
+def test_an_outage_uses_no_attempt_of_a_split_batch_and_a_new_event_pauses(
+    harness, failures, delay
+):
+    claimed = [*queues("a1", failures=1), *queues("b1", failures=failures)]
+    harness.actions["a1"] = ConnectionError()
+    harness.actions["b1"] = ConnectionError()
+
+    assert harness.process(claimed, retry=PAUSING) is (failures == 0)
+    assert progress(claimed) == [(0, "wait 10 s"), (0, delay)]
