@@ -17,6 +17,7 @@ import sqlalchemy as sa
 from sqlalchemy.engine import ExceptionContext
 
 from pragmatic_ddd.errors import OutboxStoreError
+from pragmatic_ddd_sqlalchemy.backends.interfaces.errors import server_code
 from pragmatic_ddd_sqlalchemy.backends.interfaces.rollbacks import Rollback
 from pragmatic_ddd_sqlalchemy.backends.selection import rollbacks_of
 from pragmatic_ddd_sqlalchemy.connections.engine import is_autocommit
@@ -44,7 +45,12 @@ class _ErrorTracker:
             return
         self.with_error.add(transaction)
         rules = rollbacks_of(connection.dialect)
-        rollback = rules.rollback_by(connection, context.sqlalchemy_exception)
+        error = context.sqlalchemy_exception
+        is_unexplained = context.is_disconnect and server_code(error) is None
+        if is_unexplained and error is not None and (hint := rules.disconnect_hint(connection)):
+            error.add_detail(hint)  # for its own message
+            error.add_note(hint)  # for that of a translated error
+        rollback = rules.rollback_by(connection, error)
         if rollback is Rollback.YES:
             self.rolled_back.add(transaction)
         elif rollback is Rollback.MAYBE:
@@ -115,8 +121,10 @@ def check_not_aborted(connection: sa.Connection) -> None:
     Raises:
         OutboxStoreError: The transaction is aborted. Roll back, then retry.
     """
-    if not rollbacks_of(connection.dialect).is_intact(connection):
-        raise OutboxStoreError(_ALREADY_ENDED)
+    rules = rollbacks_of(connection.dialect)
+    if not rules.is_intact(connection):
+        hint = rules.disconnect_hint(connection) if connection.invalidated else None
+        raise OutboxStoreError(f"{hint}: roll back and retry" if hint else _ALREADY_ENDED)
 
 
 def is_abort_check_speculative(connection: sa.Connection) -> bool:

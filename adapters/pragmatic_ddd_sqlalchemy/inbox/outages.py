@@ -29,6 +29,7 @@ from pragmatic_ddd_sqlalchemy.errors import (
     is_read_only,
     is_shutdown,
     is_storage_failure,
+    with_notes,
 )
 from pragmatic_ddd_sqlalchemy.inbox.transaction_watch import Step, TransactionWatch
 from pragmatic_ddd_sqlalchemy.primitives.error_origins import is_from_other_code
@@ -113,6 +114,8 @@ def unavailable(error: Exception) -> InboxUnavailableError:
     """Return the error for an outage. It also matches ``except`` clauses for a database error."""
     cause = error.orig if isinstance(error, DBAPIError) else error  # omits the parameters
     reason = str(cause) if isinstance(cause, PragmaticError) else f"{type(cause).__name__}: {cause}"
+    if isinstance(error, DBAPIError):
+        reason = with_notes(reason, error)
     message = f"the inbox cannot use its database: {reason}"
     is_matched = isinstance(error, SQLAlchemyError | OutboxStoreError | UnitOfWorkError | OSError)
     if not is_matched or isinstance(error, InboxUnavailableError):

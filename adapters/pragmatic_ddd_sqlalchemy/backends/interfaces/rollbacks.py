@@ -31,6 +31,10 @@ class IRollbackRules(Protocol):
         """Judge an error that has just occurred, without sending a statement."""
         return Rollback.NO
 
+    def disconnect_hint(self, connection: sa.Connection) -> str | None:
+        """Return why the server may have closed a connection, if its driver drops the reason."""
+        return None
+
     def confirms_rollback(self, connection: sa.Connection) -> bool:
         """Ask the server whether a ``Rollback.MAYBE`` was one."""
         return False

@@ -8,6 +8,10 @@ from pragmatic_ddd_sqlalchemy.backends.interfaces.rollbacks import IRollbackRule
 # libpq transaction states, as psycopg and psycopg2 report them.
 _IDLE = 0
 _FAILED = 3
+_IDLE_LIMIT = (
+    "the connection was closed during the transaction, for example because a slow call outlasted "
+    "idle_in_transaction_session_timeout"
+)
 
 
 class PostgreSqlRollbackRules(IRollbackRules):
@@ -15,6 +19,10 @@ class PostgreSqlRollbackRules(IRollbackRules):
 
     It reads the driver's status, and sends a statement only if the driver has none.
     """
+
+    def disconnect_hint(self, connection: sa.Connection) -> str | None:
+        # It discards an error that arrives between two statements.
+        return _IDLE_LIMIT if connection.dialect.driver == "asyncpg" else None
 
     def is_known_aborted(self, connection: sa.Connection) -> bool:
         return _transaction_status(connection) == _FAILED
