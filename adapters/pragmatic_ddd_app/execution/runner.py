@@ -14,6 +14,7 @@ from pragmatic_ddd.application.inputs.arguments import safe_repr
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.errors import CommitOutcomeUnknownError, ConcurrencyError
 from pragmatic_ddd_app.execution.bound import bound_aggregates, warn_if_changed_outside
+from pragmatic_ddd_app.execution.creation_races import CreationRace
 from pragmatic_ddd_app.execution.function import CommandFunction
 from pragmatic_ddd_app.execution.signatures import SignatureCache
 from pragmatic_ddd_app.execution.transactions import joined_transaction, kept_open, new_transaction
@@ -103,15 +104,22 @@ class _Execution:
         while True:
             work = begin_work(new_session, as_unit=True)
             watch_separate_command(work.session, self.function.name)
+            race = CreationRace(work.session)
+            stop_watching = race.watch()
             try:
                 with new_transaction(work, self.outbox):
                     result, returned = self._call(work)
                     if self.bound:
                         warn_if_changed_outside(self.function.name, self.bound, work.session)
             except Exception as error:
-                if not _is_safe_to_retry(error, work):
+                if _may_be_committed(error, work):
                     raise
-                if summary := self._reason_to_stop(work, attempt):
+                summary = self._reason_to_stop(work, attempt)
+                if not _is_conflict(error):
+                    # Without a retry, a lost race keeps the error that callers already catch.
+                    if summary or not race.is_lost(error):
+                        raise
+                elif summary:
                     if not isinstance(error, ConcurrencyError):
                         raise ConcurrencyError(f"{summary}: {error}") from error
                     error.add_note(summary)
@@ -119,6 +127,8 @@ class _Execution:
             else:
                 warn_if_not_added(self.function.name, returned)
                 return result
+            finally:
+                stop_watching()
             back_off(min(attempt + _SKIPPED_BACKOFF_STEPS, _LAST_BACKOFF_STEP))
             attempt += 1
 
@@ -148,12 +158,13 @@ class _Execution:
         return result, returned
 
 
-def _is_safe_to_retry(error: Exception, work: SqlAlchemyUnitOfWork) -> bool:
-    """Return whether the attempt has lost to a concurrent transaction, and stored nothing."""
+def _may_be_committed(error: Exception, work: SqlAlchemyUnitOfWork) -> bool:
     # A listener can raise any error after the commit.
     is_committed = cast("OutboxSession", work.session).outbox_work.committed is not None
-    if is_committed or isinstance(error, CommitOutcomeUnknownError):
-        return False
+    return is_committed or isinstance(error, CommitOutcomeUnknownError)
+
+
+def _is_conflict(error: Exception) -> bool:
     return is_retryable_conflict(error) or is_aborted_by_peer(error.__cause__)
 
 

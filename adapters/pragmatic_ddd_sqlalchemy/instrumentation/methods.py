@@ -51,16 +51,16 @@ WrappedMethod = Literal[
 ]
 
 # On one session, while a command or a handler runs. No event precedes a checkout, and none can veto
-# a rollback or a close.
-OverriddenMethod = Literal["begin", "commit", "rollback", "close", "connection", "get_bind"]
+# a rollback or a close, or reports that ``get`` has found nothing.
+OverriddenMethod = Literal["begin", "commit", "rollback", "close", "connection", "get_bind", "get"]
 
 # The attributes in which the library puts a subclass of the class that it finds there.
 _ClassAttribute = Literal[
     "__class__",  # of a session on an engine with an outbox, and of a conflict in its flush
     "class_",  # of a sessionmaker
     "sync_session_class",  # of the application's subclass of AsyncSession
-    "execution_ctx_cls",  # of a SQLite dialect
-    "statement_compiler",  # likewise
+    "execution_ctx_cls",  # of a SQLite or MySQL dialect
+    "statement_compiler",  # of a SQLite dialect
 ]
 
 _CHAIN = "_pragmatic_ddd_chain"  # an attribute of a wrapper
