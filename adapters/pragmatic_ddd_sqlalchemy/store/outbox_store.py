@@ -142,6 +142,7 @@ class SqlAlchemyOutboxStore:
         if self.mode is not OutboxMode.RELAY and backend.cdc is None:
             raise ConfigurationError([NEEDS_SERVER])
         watch_errors(self.engine.dialect)
+        backend.connections.protect_streams(self.engine.dialect)
         self.internals = StoreInternals(self, BACKDATING_SECONDS if self._has_head_start else 0)
         self.cdc = CdcRows(
             None if backend.cdc is None else backend.cdc(self.table, self.engine.dialect),

@@ -92,6 +92,10 @@ class IConnections(Protocol):
     ) -> IStoreSettings:
         """Return the settings for a new store."""
 
+    def protect_streams(self, dialect: sa.Dialect) -> None:
+        """Keep the eager loads of a streamed query from ending it early. Idempotent."""
+        return
+
     def begin_with_idle_limit(
         self, connection: sa.Connection, seconds: int | None
     ) -> AbstractContextManager[object]:

@@ -23,6 +23,7 @@ from pragmatic_ddd_sqlalchemy.backends.mysql.session_settings import (
     set_wait_timeout,
 )
 from pragmatic_ddd_sqlalchemy.backends.mysql.store_settings import MySqlStoreSettings
+from pragmatic_ddd_sqlalchemy.backends.mysql.streams import protect_streams
 
 # Often enough to close a connection before its wait_timeout, which MariaDB would log as an abort.
 _CHECK_SECONDS = 1.0
@@ -46,6 +47,9 @@ class MySqlConnections(IConnections):
         self, engine: sa.Engine, table: sa.Table, *, has_own_pool: bool
     ) -> IStoreSettings:
         return MySqlStoreSettings(engine, has_own_pool=has_own_pool)
+
+    def protect_streams(self, dialect: sa.Dialect) -> None:
+        protect_streams(dialect)
 
     def begin_with_idle_limit(
         self, connection: sa.Connection, seconds: int | None
