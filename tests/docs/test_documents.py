@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.docs.forked_pages import PRELOADED, run_in_fork
+from tests.docs.mariadb_pages import page_databases
 from tests.support import servers
 from tests.support.page import UNEXPECTED_WARNING, program, python_blocks
 from tests.support.script import child_environment
@@ -37,6 +38,17 @@ _PYRIGHT_PAGES = [
 _WARNINGS = ["-W", "error", "-W", "ignore:Using `httpx` with `starlette.testclient`"]
 _CELERY_IS_UNTYPED = '# mypy: disable-error-code="import-untyped, untyped-decorator"\n'
 _ENVIRONMENTS = {"rocketmq-grpc": ["grpc-python"]}
+
+# The pages that cannot run on MariaDB, and why.
+_ONLY_ON_SQLITE = dict.fromkeys(
+    ["README.md", "README.zh-CN.md"],
+    "it prints the id after a rolled-back insert, which only SQLite uses again",
+)
+_MARIADB_PAGES = [
+    page
+    for page in _PAGES_WITH_CODE
+    if "sqlite" in program(page) and str(page.relative_to(_ROOT)) not in _ONLY_ON_SQLITE
+]
 
 
 def _services(page: Path) -> list[str]:
@@ -79,6 +91,32 @@ def test_page_code_runs_and_prints_the_documented_output(
 
     assert exit_code == 0, output
     assert UNEXPECTED_WARNING not in output, output
+
+
+@pytest.mark.service("mariadb")
+@pytest.mark.parametrize("page", _MARIADB_PAGES, ids=lambda page: str(page.relative_to(_ROOT)))
+def test_page_code_runs_on_mariadb(
+    preloaded: subprocess.Popen[str], page: Path, tmp_path: Path
+) -> None:
+    with page_databases(servers.mariadb_url()) as url:
+        exit_code, output = run_in_fork(preloaded, page, tmp_path, url)
+
+    assert exit_code == 0, output
+    assert UNEXPECTED_WARNING not in output, output
+
+
+@pytest.mark.service("mariadb")
+def test_a_page_that_works_only_on_sqlite_fails_on_mariadb(preloaded, tmp_path):
+    page = tmp_path / "page.md"
+    table = "sa.Table('notes', sa.MetaData(), sa.Column('text', sa.String()))"
+    code = f"import sqlalchemy as sa\n{table}.create(sa.create_engine('sqlite:///shop.db'))"
+    page.write_text(f"```python\n{code}\n```\n")
+
+    with page_databases(servers.mariadb_url()) as url:
+        exit_code, output = run_in_fork(preloaded, page, tmp_path, url)
+
+    assert exit_code == 1
+    assert "VARCHAR requires a length" in output
 
 
 def test_a_page_that_prints_something_else_fails_in_a_fork(

@@ -90,8 +90,8 @@ def program(page: Path) -> str:
     return source
 
 
-def run(page: Path, services: frozenset[str]) -> None:
-    """Run a page.
+def run(page: Path, services: frozenset[str], *, starts_programs: bool = True) -> None:
+    """Run a page. Without ``starts_programs``, skip the hidden blocks that use ``subprocess``.
 
     Raises:
         AssertionError: A block printed something other than the documented output, or the page
@@ -101,6 +101,8 @@ def run(page: Path, services: frozenset[str]) -> None:
     unexpected = _watch_warnings(_DECLARED_LOG.findall(text))
     page_names = _names_of("page")
     for block in python_blocks(page):
+        if not starts_programs and block.is_hidden and "subprocess" in block.source:
+            continue
         if block.is_run and (block.service is None or block.service in services):
             names = _names_of(block.module or "page")
             _run(block, page, names)
