@@ -102,10 +102,9 @@ PRIVATE_NAMES = (
     "Pool._return_conn",
     "Pool._invalidate",
     "Pool._max_overflow",
-    # Their frames show whether an error comes from a new connection, or from a checkout listener.
+    # Their frames show that an error comes from a new connection or from a ping.
     "pool._ConnectionRecord._ConnectionRecord__connect",
-    "event.attr._CompoundListener.__call__",
-    "event.attr._EmptyListener.__call__",
+    "Dialect._do_ping_w_event",
     # It gives the isolation level that was passed to create_engine.
     "Dialect._on_connect_isolation_level",
     # They support engines from execution_options(), and sessions with several binds.

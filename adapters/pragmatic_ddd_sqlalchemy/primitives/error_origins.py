@@ -6,6 +6,7 @@ of the application's HTTP client. Unlike a listener, a traceback needs no set-up
 
 import itertools
 import re
+import sys
 import traceback
 from types import FrameType
 
@@ -18,9 +19,9 @@ _COMMIT = re.compile(r"\w*Dialect\w*\.do_commit(_twophase)?")
 _COMMIT_WITH_LISTENERS = re.compile(r"Transaction\.commit")
 _DRIVER_CALL = re.compile(r"\w*Dialect\w*\.do_\w+|Engine\.raw_connection")
 _CHECKOUT = re.compile(r"Engine\.raw_connection")
-# Private ones. The first calls the driver or a connector, and the ``connect`` listeners.
-_CONNECT = re.compile(r"_ConnectionRecord\.__connect")
-_DISPATCH = re.compile(r"_\w*Listener\.__call__")
+_CHECKOUT_OR_BEGIN = re.compile(r"Engine\.(connect|raw_connection)|Connection\.begin")
+# With two private names. The second also calls a connector, and the ``connect`` listeners.
+_DRIVER_OR_CONNECTOR = re.compile(r"\w*Dialect\w*\._?do_\w+|_ConnectionRecord\.__connect")
 
 # The adapters of async drivers, and the one sync driver that does not wrap all errors of a socket.
 _DRIVER_MODULES = ("sqlalchemy.connectors.", "sqlalchemy.dialects.", "pg8000.")
@@ -46,7 +47,7 @@ def is_unwrapped_driver_error(error: BaseException) -> bool:
 
 
 def is_from_other_code(error: BaseException) -> bool:
-    """Return whether a signal handler or a ``checkout`` listener has raised an error of its own."""
+    """Return whether a signal handler, or a listener of a checkout or a BEGIN, has raised it."""
     # A program that only maps its aggregates need not load the package of events.
     from pragmatic_ddd.application.events.handler_errors import has_passed_signal_handler
 
@@ -54,14 +55,18 @@ def is_from_other_code(error: BaseException) -> bool:
         return False
     if has_passed_signal_handler(error):
         return True
-    frames = _frames_of(error)
-    # Only these, because the checkout itself may have begun in a listener of the session.
-    in_checkout = list(itertools.dropwhile(lambda frame: not _is_in(frame, _CHECKOUT), frames))
-    is_in_listener = any(_is_in(frame, _DISPATCH) for frame in in_checkout)
-    is_connecting = any(_is_in(frame, _CONNECT) for frame in in_checkout)
-    modules = [frame.f_globals.get("__name__", "") for frame in in_checkout]
-    is_in_driver = any(module.startswith(_DRIVER_MODULES) for module in modules)
-    return is_in_listener and not (is_connecting or is_in_driver)
+    frames = list(
+        itertools.dropwhile(lambda frame: not _is_in(frame, _CHECKOUT_OR_BEGIN), _frames_of(error))
+    )
+    modules = [frame.f_globals.get("__name__", "") for frame in frames]
+    if any(_is_in(frame, _DRIVER_OR_CONNECTOR) for frame in frames):
+        return False
+    if any(module.startswith(_DRIVER_MODULES) for module in modules):
+        return False
+    # This also finds a signal handler that has interrupted a wait for the pool, and is now removed.
+    packages = [module.partition(".")[0] for module in modules]
+    callers = [package for package in packages if package not in sys.stdlib_module_names]
+    return bool(callers) and not callers[-1].startswith(("sqlalchemy", "pragmatic_ddd"))
 
 
 def is_network_error(error: BaseException) -> bool:

@@ -276,8 +276,8 @@ class OutboxRelay:
         """Return the relay's liveness and readiness, from any thread and without blocking.
 
         It is not live unless ``start`` or ``run`` is running it, or if it has stalled for
-        ``config.stall_timeout``, also in one call to the store. During a broker or database outage
-        it is live, but not ready.
+        ``config.stall_timeout``, also while it opens a database connection. During a broker or
+        database outage, or a wait for a lock, it is live, but not ready.
         """
         if self._is_running:
             if self._gate is not None and self._gate.refusal is not None:

@@ -64,7 +64,6 @@ def samples():
             "SessionTransaction": session.get_transaction(),
             "TypeEngine": sa.Text(),
             "UOWTransaction": flushes[0],
-            "event": sa.event,
             "instance": order,
             "orm": orm,
             "pool": sa.pool,

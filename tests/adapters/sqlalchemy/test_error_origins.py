@@ -1,4 +1,4 @@
-"""An exception of a ``checkout`` listener or a signal handler is not a database outage."""
+"""An exception of an engine's listener or of a signal handler is not a database outage."""
 
 import asyncio
 import signal
@@ -34,6 +34,10 @@ def read(session: orm.Session):
 
 def write(unit: IUnitOfWork):
     unit.session.add(Note(label="a1"))
+
+
+def send_signal(*_):
+    signal.raise_signal(signal.SIGUSR1)
 
 
 def raising(error):
@@ -84,9 +88,6 @@ def test_a_command_raises_the_error_of_a_signal_handler(new_engine, moment, erro
     engine = new_engine(poolclass=sa.NullPool)
     app = an_app(engine)
 
-    def send_signal(*_):
-        signal.raise_signal(signal.SIGUSR1)
-
     if moment == "statement":
         engine.dialect.do_execute = InterruptedDialect().do_execute
     else:
@@ -97,6 +98,26 @@ def test_a_command_raises_the_error_of_a_signal_handler(new_engine, moment, erro
             app.execute(read)
     finally:
         signal.signal(signal.SIGUSR1, previous)
+
+    assert caught.value is error
+
+
+@with_each_class
+def test_a_time_limit_may_end_a_wait_for_the_pool(new_engine, monkeypatch, error_class):
+    error = error_class("the request took too long")
+    engine = new_engine(pool_size=1, max_overflow=0)
+    app = an_app(engine)
+    monkeypatch.setattr(engine.pool._pool.not_empty, "wait", send_signal)
+
+    def read_within_a_time_limit(session: orm.Session):
+        previous = signal.signal(signal.SIGUSR1, raising(error))
+        try:
+            read(session)
+        finally:
+            signal.signal(signal.SIGUSR1, previous)
+
+    with engine.connect(), pytest.raises(error_class) as caught:
+        app.execute(read_within_a_time_limit)
 
     assert caught.value is error
 
@@ -144,12 +165,13 @@ def test_a_drivers_error_in_a_checkout_listener_is_still_an_outage(database):
 
 
 @pytest.mark.parametrize("error_class", [SuspendedError, PermissionError])
-def test_a_checkout_listener_fails_a_handlers_attempt(new_engine, database, error_class):
+@pytest.mark.parametrize("hook", ["checkout", "engine_connect", "begin"])
+def test_a_listener_fails_a_handlers_attempt(new_engine, database, hook, error_class):
     engine = new_engine()
     app = an_app(engine)
     suspended_calls = []
 
-    @sa.event.listens_for(engine, "checkout")
+    @sa.event.listens_for(engine, hook)
     def check_tenant(*_):
         if current_call.get() in suspended_calls:
             raise error_class("this account is suspended")
