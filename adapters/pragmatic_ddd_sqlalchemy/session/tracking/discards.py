@@ -192,7 +192,7 @@ class Discard:
     def _report_guess(self, root: State, stack: FrameStack, *, is_kept: bool) -> None:
         is_on_root = root in self.states or self._is_query_for(root)
         if is_on_root and not is_kept:
-            if self.is_query:
+            if PartlyOverwritten in stack.parts:
                 stack.parts[PartlyOverwritten].pop(root, None)
         elif event_names := _name_unflushed_events(root, stack):
             if is_on_root and self.is_query:
@@ -203,8 +203,12 @@ class Discard:
     def _is_query_for(self, root: State) -> bool:
         """Return whether a query has overwritten a child only while it was loading the root."""
         selected = [column["type"] for column in getattr(self.statement, "column_descriptions", ())]
-        is_selected = any(cls in selected for cls in root.class_.__mro__)
-        return is_selected or loaded_relationship(self.statement) is not None
+        if any(cls in selected for cls in root.class_.__mro__):
+            return True
+        relationship = loaded_relationship(self.statement)
+        return relationship is not None and any(
+            part.mapper.isa(relationship.parent) for part in loaded_parts(root)
+        )
 
     def _loses_change(self, state: State) -> bool:
         assigned = _assigned_names(state)

@@ -154,6 +154,41 @@ def test_a_repeated_guess_is_logged_once_and_names_its_events(shop, session, cap
     assert shop.rows() == ["order.placed", "order.paid", "order.paid"]
 
 
+def test_discarding_the_rest_withdraws_the_guess_of_a_query(shop, session, caplog):
+    order = changed_order(session, "root and child")
+    order.say_paid()
+
+    overwrite(session, sa.select(Order))
+    session.expire_all()
+    session.commit()
+
+    assert warning_codes(caplog) == []
+
+
+@pytest.mark.parametrize("loader", [orm.selectinload, orm.joinedload])
+def test_a_query_that_reaches_a_child_from_another_class_warns(session, caplog, loader):
+    class Pick:
+        pass
+
+    registry = orm.registry()
+    line_id = sa.select(line_table.c.id.label("line_id")).subquery()
+    line = orm.relationship(
+        Line, primaryjoin=orm.foreign(line_id.c.line_id) == line_table.c.id, viewonly=True
+    )
+    registry.map_imperatively(
+        Pick, line_id, primary_key=[line_id.c.line_id], properties={"line": line}
+    )
+    order = changed_order(session, "child")
+    order.say_paid()
+
+    try:
+        overwrite(session, sa.select(Pick).options(loader(Pick.line)))
+    finally:
+        registry.dispose()
+
+    assert warning_codes(caplog) == GUESSED
+
+
 def test_an_async_session_warns_too(shop, caplog):
     async def refresh_a_line():
         engine = create_async_engine(shop.engine.url.set(drivername="sqlite+aiosqlite"))
