@@ -290,8 +290,9 @@ class ClusterCheck:
         counts = f"-r {broker.read_queues} -w {broker.configured_write_queues}"
         reopen = self._mqadmin("updateTopic", f"-b {broker.host_and_port} -t {topic} {counts} -p 6")
         return (
-            f'if you are adding queues, finish the procedure "Add queues" in the RocketMQ '
-            f"reference, whose waits keep the order of events; otherwise run: {reopen}"
+            'if you are changing the number of queues, finish "Add queues" or "Remove queues" in '
+            "docs/how-to/rocketmq-production.md, whose waits keep the order of events; otherwise "
+            f"run: {reopen}"
         )
 
     def _check_broker(self, broker: Broker) -> Iterator[Finding]:

@@ -58,7 +58,7 @@ def test_a_topic_that_is_paused_to_add_queues_is_not_simply_opened():
 
     (finding,) = manager.diagnose([topic])
 
-    assert '"Add queues"' in finding.fix
+    assert '"Add queues" or "Remove queues"' in finding.fix
     assert "-w 4" not in finding.fix
     assert finding.fix.endswith(f"-t {topic} -r 4 -w 2 -p 6")
 
