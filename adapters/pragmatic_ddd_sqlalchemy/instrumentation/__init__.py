@@ -8,8 +8,8 @@ Before you allow a new release of SQLAlchemy, compare its changelog with these l
     private_names.py   the private and undocumented names that it uses
 
 The first two lists are types, so mypy rejects a change that they omit. Also compare the signatures
-in the subclasses ``OutboxSession``, ``ExactSqliteCompiler`` and ``_BeginIfMissed``, and the method
-names that ``error_origins`` looks for in tracebacks.
+in the subclasses ``OutboxSession``, ``ExactSqliteCompiler``, ``_BeginIfMissed`` and
+``_StreamContext``, and the functions that ``error_origins`` and ``streams`` look for in frames.
 
 This package imports nothing from the library. Higher layers register their callbacks::
 
@@ -17,7 +17,7 @@ This package imports nothing from the library. Higher layers register their call
     the adapter is imported          all mappers and tables    on_import, versioned
     Alembic is loaded                AutogenContext            autogenerate
     a class is mapped or configured  its mapper, attributes    mapping, session
-    events appear without an outbox  their session             missing_outbox
+    events appear without an outbox  their session, connection missing_outbox
     a store is created               engine, dialect, pool     connections, backends, store
     an outbox is created             all sessions              unattached_sessions
     it is attached                   mappers, lists            versioning, in_place
@@ -28,6 +28,7 @@ This package imports nothing from the library. Higher layers register their call
                                                                schema_maps, session_scope
     a read model is declared         the engine                table_ownership
     a commit first needs a check     the dialect               connection_commits
+    a query is streamed on MySQL     its connection            streams
     a command or a handler runs      its session, connections  inbox, pragmatic_ddd_app
 
 The time of a registration matters:
