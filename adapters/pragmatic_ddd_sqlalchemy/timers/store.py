@@ -40,9 +40,6 @@ _misuse = MisuseLog(__name__)
 
 OnApplied = Callable[[sa.Connection, Sequence[TimerChange]], None]
 
-# A timer that is this late is reported by the health check, ``status`` and ``doctor``.
-OVERDUE_AFTER = dt.timedelta(minutes=1)
-
 MAX_RETRY_DELAY = dt.timedelta(minutes=1)
 
 _BY_KEY = "FROM {table} WHERE owner_key = :owner_key AND name = :name"

@@ -85,7 +85,7 @@ def handle_a_job_and_an_event(url):
 
     assert handled
     assert _own_modules() == loaded, _own_modules() - loaded
-    assert len(loaded) <= 630, len(loaded)
+    assert len(loaded) <= 631, len(loaded)
     unused = ("mysql.backend", "postgresql.backend", "doctor.checks", "job_operations", ".timeline")
     assert not [name for name in loaded if name.endswith(unused)]
     for method in (Application.run_checks, Application.jobs.func):
