@@ -58,7 +58,7 @@ if os.environ.get("ONLINE"):
 html_theme = "furo"
 html_title = f"{project} {release}"
 html_static_path = ["_static"]
-html_css_files = ["tables.css"]
+html_css_files = ["contents.css", "tables.css"]
 # Sphinx opens a relative path from the working directory.
 html_search_scorer = str(Path(__file__).parent / "_ext" / "search_scorer.js")
 

@@ -23,6 +23,11 @@ SAMPLE_PAGES = {
     "index.md": "# Start\n\n```console\n$ pip install \\\n    shop\nInstalled shop\n$ shop\n```\n",
     "rabbitmq.md": "# RabbitMQ\n\n## Outbox poll interval\n\n## Change in place not stored\n",
     "adr/0001-use-rabbitmq.md": "# Use RabbitMQ\n",
+    # The search breaks a tie by title, so each of these would precede the runbook.
+    "reference/api/app.md": "# API\n\n## Stuck parcels\n\n```{py:class} shop.Parcel\n```\n",
+    "limits/parcels.md": "# Limits\n\n## Stuck parcels\n\n## Parcel\n\n## Missing crates\n",
+    "how-to/crates.md": "# Crates\n\nA crate can be missing, or a parcel can be stuck.\n",
+    "how-to/runbook.md": "# Runbook\n\n## A parcel is stuck\n\n## A crate is missing\n",
 }
 
 
@@ -38,8 +43,8 @@ def test_paths_in_the_documentation_exist():
 def site(tmp_path_factory):
     pytest.importorskip("sphinx")
     folder = tmp_path_factory.mktemp("site")
-    for subfolder in ("adr", "reference"):
-        (folder / subfolder).mkdir()
+    for subfolder in ("adr", "how-to", "limits", "reference/api"):
+        (folder / subfolder).mkdir(parents=True)
     for name in CATALOGUES:
         shutil.copy(ROOT / "docs" / name, folder / name)
     for name, text in SAMPLE_PAGES.items():
@@ -106,6 +111,40 @@ def test_a_search_for_a_subject_finds_its_guide_first_and_no_design_record(page,
 
     assert results[0] == "rabbitmq.html"
     assert [address for address in results if address.startswith("adr/")] == []
+
+
+@pytest.mark.service("chromium")
+@pytest.mark.parametrize(
+    ("query", "address"),
+    [
+        ("missing crates", "limits/parcels.html#missing-crates"),
+        ("Parcel", "reference/api/app.html#shop.Parcel"),
+    ],
+)
+def test_a_search_for_a_whole_heading_or_a_class_finds_it_first(page, site, query, address):
+    assert search(page, site, query)[0] == address
+
+
+@pytest.mark.service("chromium")
+def test_a_search_for_a_symptom_lists_the_runbooks_section_first_and_the_api_last(page, site):
+    assert search(page, site, "parcel stuck") == [
+        "how-to/runbook.html#a-parcel-is-stuck",
+        "limits/parcels.html#stuck-parcels",
+        "how-to/crates.html",
+        "reference/api/app.html#stuck-parcels",
+    ]
+
+
+@pytest.mark.service("chromium")
+@pytest.mark.parametrize("width", [1200, 1280, 1400])
+def test_a_laptop_shows_the_contents_of_a_page_beside_its_text(page, site, width):
+    page.set_viewport_size({"width": width, "height": 720})
+
+    page.goto((site / "limits/parcels.html").as_uri())
+
+    expect(page.locator(".toc-tree")).to_be_in_viewport(ratio=0.99)
+    text, contents = (page.locator(part).bounding_box() for part in ("article", ".toc-tree"))
+    assert text["x"] + text["width"] <= contents["x"]
 
 
 @pytest.mark.service("chromium")
