@@ -101,10 +101,11 @@ class _Execution:
     def _run_with_retries(self) -> object:
         new_session = self.sessions.of_class(self.function.session_class)
         attempt = 1
+        retried_keys: list[object] = []
         while True:
             work = begin_work(new_session, as_unit=True)
             watch_separate_command(work.session, self.function.name)
-            race = CreationRace(work.session)
+            race = CreationRace(work.session, retried_keys)
             stop_watching = race.watch()
             try:
                 with new_transaction(work, self.outbox):

@@ -52,7 +52,20 @@ WrappedMethod = Literal[
 
 # On one session, while a command or a handler runs. No event precedes a checkout, and none can veto
 # a rollback or a close, or reports that ``get`` has found nothing.
-OverriddenMethod = Literal["begin", "commit", "rollback", "close", "connection", "get_bind", "get"]
+OverriddenMethod = Literal[
+    "begin",
+    "commit",
+    "rollback",
+    "close",
+    "connection",
+    "get_bind",
+    "get",
+    # Listeners for these would slow every command down.
+    "delete",
+    "execute",
+    "scalar",
+    "scalars",
+]
 
 # The attributes in which the library puts a subclass of the class that it finds there.
 _ClassAttribute = Literal[

@@ -1,12 +1,15 @@
 """A duplicate key is retried only if a rival has created the id that the command did not find."""
 
 import contextlib
+import contextvars
+import dataclasses
 
 import pytest
 import sqlalchemy as sa
 from sqlalchemy import orm
 
 from pragmatic_ddd.errors import AggregateNotFoundError
+from pragmatic_ddd_app import AggregateRoot, Versioned
 from pragmatic_ddd_sqlalchemy import Repository
 from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
 from tests.adapters.app.execution.bank import Account, Entry, on_servers, sync_only
@@ -69,6 +72,19 @@ def test_each_look_up_by_id_counts(bank, look_up):
 
 
 @sync_only
+def test_a_race_after_other_queries_and_changes_is_retried(bank):
+    def look_up(work):
+        work.session.execute(sa.text("SELECT 1"))
+        work.get(Account, 1).deposit()
+        work.session.flush()
+        return work.session.get(Account, NEW_ID)
+
+    bank.execute(racing_deposit(bank, [], look_up), NEW_ID)
+
+    assert bank.stored() == ([1, 0, 11], 2)
+
+
+@sync_only
 def test_the_race_of_a_joined_command_retries_its_caller(bank):
     inner = racing_deposit(bank, [])
 
@@ -115,10 +131,78 @@ def miss_a_hidden_row(_bank, work):
     work.add(Account(id=1, balance=0))
 
 
+def miss_a_row_of_another_tenant(_bank, work):
+    is_hidden = contextvars.ContextVar("is_hidden", default=False)
+
+    def hide(state):
+        if is_hidden.get():
+            state.statement = state.statement.options(orm.with_loader_criteria(Account, sa.false()))
+
+    sa.event.listen(work.session, "do_orm_execute", hide)
+    token = is_hidden.set(True)
+    assert work.session.get(Account, 1) is None
+    is_hidden.reset(token)
+    work.add(Account(id=1, balance=0))
+
+
+def recreate_with_another_duplicate(work):
+    assert work.session.get(Account, 1) is None
+    work.session.execute(sa.insert(Entry).values(id=1, account_id=2))
+    work.add(Account(id=1, balance=0, entries=[Entry(id=1)]))
+
+
+def reload_after_a_delete(_bank, work):
+    work.session.delete(work.get(Account, 1))
+    work.session.flush()
+    recreate_with_another_duplicate(work)
+
+
+def reload_after_a_bulk_delete(_bank, work):
+    work.session.query(Account).filter_by(id=1).delete()
+    recreate_with_another_duplicate(work)
+
+
+def reload_after_a_returning_delete(bank, work):
+    if not bank.observer.dialect.delete_returning:
+        pytest.skip("MySQL has no DELETE ... RETURNING")
+    work.session.scalars(sa.delete(Account).filter_by(id=1).returning(Account.id)).all()
+    recreate_with_another_duplicate(work)
+
+
+def reload_after_sql(_bank, work):
+    work.session.execute(sa.text("DELETE FROM accounts WHERE id = 1"))
+    recreate_with_another_duplicate(work)
+
+
+def miss_no_id(_bank, work):
+    with pytest.warns(sa.exc.SAWarning, match="NULL primary key"):
+        work.session.get(Account, None)
+    work.add(Account(id=1, balance=0))
+
+
+def fail_the_second_look_up(bank, work):
+    work.session.get(Account, NEW_ID)
+    sa.event.listen(work.session, "do_orm_execute", lambda _: 1 / 0)
+    add_without_looking(bank, work)
+
+
 @sync_only
 @pytest.mark.parametrize(
     "mistake",
-    [add_without_looking, miss_another_id, repeat_another_key, repeat_own_id, miss_a_hidden_row],
+    [
+        add_without_looking,
+        miss_another_id,
+        repeat_another_key,
+        repeat_own_id,
+        miss_a_hidden_row,
+        miss_a_row_of_another_tenant,
+        reload_after_a_delete,
+        reload_after_a_bulk_delete,
+        reload_after_a_returning_delete,
+        reload_after_sql,
+        miss_no_id,
+        fail_the_second_look_up,
+    ],
 )
 def test_another_duplicate_key_is_not_retried(bank, mistake):
     calls = []
@@ -131,3 +215,55 @@ def test_another_duplicate_key_is_not_retried(bank, mistake):
         bank.execute(import_account)
 
     assert len(calls) == 1
+
+
+@sync_only
+def test_an_id_is_retried_only_once(bank):
+    calls = []
+
+    def reload(account_id, work):
+        calls.append(account_id)
+        work.session.connection().execute(sa.delete(Account).filter_by(id=1))  # not observed
+        recreate_with_another_duplicate(work)
+
+    with pytest.raises(RefusedByDatabaseError, match=r"(?i)duplicate"):
+        bank.execute(reload)
+
+    assert len(calls) == 2
+
+
+@dataclasses.dataclass
+class Place:
+    row: int
+    number: int
+
+    def __composite_values__(self):
+        return self.row, self.number
+
+
+class Theatre(orm.DeclarativeBase):
+    pass
+
+
+class Seat(Theatre, Versioned, AggregateRoot, name="races.seat"):
+    __tablename__ = "seats"
+    seat_row: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+    number: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+    id = orm.composite(Place, seat_row, number)
+
+
+@sync_only
+def test_the_race_for_an_unhashable_composite_id_is_retried(bank):
+    Theatre.metadata.create_all(bank.observer)
+    found = []
+
+    def reserve(_, work):
+        found.append(work.session.get(Seat, Place(1, 2)) is not None)
+        if not found[-1]:
+            with bank.observer.begin() as connection:
+                connection.execute(sa.insert(Seat).values(seat_row=1, number=2, version=1))
+            work.add(Seat(id=Place(1, 2)))
+
+    bank.execute(reserve)
+
+    assert found == [False, True]
