@@ -77,6 +77,7 @@ class ClaimedDelivery:
             It also fences the previous owners. A successor can inherit it, with ``crashes``.
         crashes: How often a claim expired after ``mark_started``. A shutdown, an outage, a
             replay and a call that ends with a result reset it.
+        last_error: The ``error`` of its latest result, or an empty string.
     """
 
     id: int
@@ -87,6 +88,7 @@ class ClaimedDelivery:
     failures: int = 0
     takeovers: int = 0
     crashes: int = 0
+    last_error: str = ""
 
     @property
     def is_suspect(self) -> bool:

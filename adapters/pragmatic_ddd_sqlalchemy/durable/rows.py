@@ -93,6 +93,7 @@ class ClaimRow(DeliveryAttempts, DeliveryMessage):
     topic: str
     status: str
     due_at: StoredTime
+    last_error: str | None
 
 
 class DeliveryRow(ClaimRow):
@@ -100,7 +101,6 @@ class DeliveryRow(ClaimRow):
 
     consumer_group: str
     subscriber: str
-    last_error: str | None
     traceback: str | None
     saga_key: str | None
     created_at: StoredTime
@@ -192,6 +192,7 @@ def claimed_delivery(row: ClaimRow) -> ClaimedDelivery:
         failures=row["failures"],
         takeovers=row["takeovers"],
         crashes=row["is_started"],
+        last_error=row["last_error"] or "",
     )
 
 

@@ -119,8 +119,8 @@ class Retry:
         max_delay: The longest backoff: by default ten minutes, or ``first_delay`` if that is more.
         give_up_on: Exceptions that dead-letter the event at once.
         pause_on: Exceptions that pause the whole subscriber, without using attempts. It probes
-            with one event until that raises none of them. An event that has already failed
-            without using an attempt is only retried, and starts no new pause.
+            with one event until that raises none of them. An event that fails again with the
+            same exception class is only retried, unless another has just recovered from it.
 
     Notes:
         If an exception matches both ``give_up_on`` and ``pause_on``, the more specific class

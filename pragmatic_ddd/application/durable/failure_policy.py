@@ -15,15 +15,17 @@
 The first line and an early commit apply to a whole batch. After any other failure, a batch is split
 in halves until the failing event is alone. A timeout also makes later batches smaller.
 
-An error of ``pause_on`` does not pause the subscriber if its event has already waited without using
-an attempt, unless that event is the probe. Its own address may be gone, and each retry would stall
-the other events. A batch with such an event is split.
+An error of ``pause_on`` does not pause the subscriber if its event has last failed with the same
+exception class, unless that event is the probe. Its own address may be gone, and each retry would
+stall the other events. A batch with such an event is split. It does pause if the latest successful
+event had also failed in that way: such a service comes and goes, while a dead address stays dead.
 
 A payload is invalid if the serializer raises ``EventDeserializationError``. Its other exceptions,
 and the network and file errors of codecs and upcasters, count as the handler's.
 """
 
 import datetime as dt
+import re
 import threading
 from collections.abc import Callable
 from typing import TypeAlias
@@ -98,9 +100,14 @@ class FailurePolicy:
         return retrying(self.delay(self.retry, delivery.attempts + 1), counted=True)
 
 
-def has_waited(delivery: ClaimedDelivery) -> bool:
-    """Return whether a delivery has had a failure that used no attempt."""
-    return delivery.failures > delivery.attempts
+def is_repeated(delivery: ClaimedDelivery, error: Exception) -> bool:
+    """Return whether a delivery has already waited for this class of error, without an attempt."""
+    return delivery.failures > delivery.attempts and is_same_class(delivery.last_error, error)
+
+
+def is_same_class(last_error: str, error: Exception) -> bool:
+    """Return whether a stored error, which begins with its class, has the class of a new one."""
+    return re.split(r"[:;,]", last_error, maxsplit=1)[0] == type(error).__name__
 
 
 def retrying(delay: dt.timedelta, *, counted: bool = False) -> DeliveryResult:

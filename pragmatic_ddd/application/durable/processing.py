@@ -36,7 +36,8 @@ from pragmatic_ddd.application.durable.failure_policy import (
     DEAD_LETTER,
     Delay,
     FailurePolicy,
-    has_waited,
+    is_repeated,
+    is_same_class,
     retrying,
 )
 from pragmatic_ddd.application.durable.handler_caller import (
@@ -112,6 +113,7 @@ class DeliveryProcessor:
         supervisor: Runs and ends the calls.
         tracebacks: The tracebacks that need not be logged again.
         isolation: Keeps the events that may crash the process apart.
+        recovered_from: For each subscriber, the previous error of its latest successful event.
         wait_ended: Set while a shutdown or an exit no longer waits for running handlers.
     """
 
@@ -126,6 +128,7 @@ class DeliveryProcessor:
     supervisor: CallSupervisor = attrs.field(factory=CallSupervisor, init=False)
     tracebacks: LoggedTracebacks = attrs.field(factory=LoggedTracebacks, init=False)
     wait_ended: threading.Event = attrs.field(factory=threading.Event, init=False)
+    recovered_from: dict[str, str] = attrs.field(factory=dict, init=False)
     _throttles: dict[str, Throttle] = attrs.field(factory=dict, init=False)
     isolation: Isolation = attrs.field(init=False)
     completions: SharedCompletions = attrs.field(init=False)
@@ -270,6 +273,7 @@ class _Attempt:
             self._track_outage(result.error, outcome, started_at)
             self.processor.release_frames(result.error)
         elif self.caller.has_called and items[0] in (*outcome.finished, *outcome.unmarked):
+            self.processor.recovered_from[self.subscriber.name] = items[0].delivery.last_error
             self._log_call(items, "succeeded")
         if outcome.to_split:
             self._run_halves(outcome.to_split)
@@ -460,7 +464,12 @@ class _Attempt:
         self, batch: Sequence[Item], error: Exception, call: Failed | None
     ) -> StepOutcome:
         """Pause the subscriber, unless the error may come from an event that always fails."""
-        pauses = batch[0].queue.is_probe or not any(has_waited(item.delivery) for item in batch)
+        is_new = not any(is_repeated(item.delivery, error) for item in batch)
+        # A recovery starts only one pause, because another process may see the next success.
+        is_relapse = is_same_class(
+            self.processor.recovered_from.pop(self.subscriber.name, ""), error
+        )
+        pauses = batch[0].queue.is_probe or is_new or is_relapse
         if not pauses and len(batch) > 1:  # no probe will separate that event from the others
             self._log_split(batch, error, call)
             return StepOutcome(to_split=batch)

@@ -17,7 +17,17 @@ class FinishedCalls:
     """Marks a batch of deliveries as DONE, without waiting for a locked one. Thread-safe."""
 
     complete_fields = frozenset(
-        {"id", "queue_key", "message", "topic", "attempts", "failures", "takeovers", "crashes"}
+        {
+            "id",
+            "queue_key",
+            "message",
+            "topic",
+            "attempts",
+            "failures",
+            "takeovers",
+            "crashes",
+            "last_error",
+        }
     )
 
     def __init__(self, deliveries: sa.Table) -> None:

@@ -104,7 +104,17 @@ class SingleStatements:
     )
     claim_fields = frozenset({"subscriber", "dependencies", "limit", "concurrency", "held"})
     complete_fields = frozenset(
-        {"id", "queue_key", "message", "topic", "attempts", "failures", "takeovers", "crashes"}
+        {
+            "id",
+            "queue_key",
+            "message",
+            "topic",
+            "attempts",
+            "failures",
+            "takeovers",
+            "crashes",
+            "last_error",
+        }
     )
     release_fields = frozenset(
         {

@@ -14,6 +14,11 @@ from tests.unit.application.durable.builders import (
 )
 
 PAUSING = Retry(attempts=1, first_delay=seconds(5), pause_on=[ConnectionError])
+REFUSED = "ConnectionError: refused"
+
+
+def refused_before(labels):
+    return queues(labels, failures=1, last_error=REFUSED)
 
 
 def a_probe():
@@ -67,7 +72,7 @@ def test_a_pause_that_cannot_be_stored_still_ends_the_claim(harness):
 
 
 def test_an_event_that_has_waited_is_retried_without_a_new_pause_or_an_attempt(harness):
-    claimed = queues("a1", failures=1)
+    claimed = refused_before("a1")
     harness.actions["a1"] = ConnectionError()
 
     assert not harness.process(claimed, retry=PAUSING)
@@ -83,14 +88,15 @@ def test_an_event_that_has_only_used_attempts_starts_a_pause(harness):
 
 def test_an_event_that_has_waited_continues_the_pause_as_its_probe(harness):
     harness.actions["a1"] = ConnectionError()
+    refused = a_delivery("a1", failures=1, last_error=REFUSED)
 
-    assert harness.process([queue_of(a_delivery("a1", failures=1), is_probe=True)], retry=PAUSING)
+    assert harness.process([queue_of(refused, is_probe=True)], retry=PAUSING)
     assert describe(harness.store.probes["ship"]) == "wait 5 s"
 
 
 @pytest.mark.parametrize("failures", [0, 1])
 def test_an_event_that_has_waited_does_not_hold_back_the_rest_of_its_batch(harness, failures):
-    claimed = [*queues("a1", failures=1), *queues("b1", failures=failures)]
+    claimed = [*refused_before("a1"), *queues("b1", failures=failures, last_error=REFUSED)]
     harness.actions["a1"] = ConnectionError()
 
     assert not harness.process(claimed, retry=PAUSING)
@@ -101,9 +107,28 @@ def test_an_event_that_has_waited_does_not_hold_back_the_rest_of_its_batch(harne
 def test_an_outage_uses_no_attempt_of_a_split_batch_and_a_new_event_pauses(
     harness, failures, delay
 ):
-    claimed = [*queues("a1", failures=1), *queues("b1", failures=failures)]
+    claimed = [*refused_before("a1"), *queues("b1", failures=failures, last_error=REFUSED)]
     harness.actions["a1"] = ConnectionError()
     harness.actions["b1"] = ConnectionError()
 
     assert harness.process(claimed, retry=PAUSING) is (failures == 0)
     assert progress(claimed) == [(0, "wait 10 s"), (0, delay)]
+
+
+@pytest.mark.parametrize("last_error", ["RetryLater: in 3 s", "InboxUnavailableError: down", ""])
+def test_an_event_that_has_waited_for_another_reason_starts_a_pause(harness, last_error):
+    harness.actions["a1"] = ConnectionError()
+
+    assert harness.process(queues("a1", failures=1, last_error=last_error), retry=PAUSING)
+
+
+@pytest.mark.parametrize(
+    ("overcome", "pauses"), [(REFUSED, True), ("RetryLater: in 3 s", False), ("", False)]
+)
+def test_an_old_failure_pauses_once_after_a_recovery_from_that_error(harness, overcome, pauses):
+    harness.process(queues("a1", last_error=overcome), retry=PAUSING)
+    harness.actions["b1"] = ConnectionError()
+    harness.actions["c1"] = ConnectionError()
+
+    assert harness.process(refused_before("b1"), retry=PAUSING) is pauses
+    assert not harness.process(refused_before("c1"), retry=PAUSING)
