@@ -7,12 +7,13 @@ from collections.abc import Collection, Iterator
 
 from pragmatic_ddd.application.broadcast import BroadcastSubscriber, IntegrationEvent
 from pragmatic_ddd.application.diagnosis import Finding, Severity, TopicFinding
+from pragmatic_ddd.application.events import ConfigurableTopicResolver
 from pragmatic_ddd.application.events.wire_format import DEAD_LETTER_SUFFIX
 from pragmatic_ddd.application.topic_setup import FaultyTopic, SetupResult, SetupStatus
 from pragmatic_ddd.domain import DomainEvent, Job
 from pragmatic_ddd_app.registry.subscriptions import Subscriptions
 from pragmatic_ddd_app.wiring.messaging import Messaging
-from pragmatic_ddd_orjson.java_format import JavaFormat
+from pragmatic_ddd_orjson.java_format import JavaBroadcastFormat, JavaFormat
 
 
 def foreign_topics(messaging: Messaging, subscriptions: Subscriptions) -> set[str]:
@@ -70,10 +71,20 @@ def _own_topics(messaging: Messaging, subscriptions: Subscriptions) -> Iterator[
         subscribers = subscriptions.of_event(event)
         addressees = [None, *(found.name for found in subscribers if not found.topics)]
         for topic in messaging.topics((event.event_type, name) for name in addressees):
-            is_in_foreign_format = topic in messaging.formats and bool(subscribers)
+            is_in_foreign_format = bool(subscribers) and _has_foreign_format(topic, messaging)
             seems_received = is_in_foreign_format or issubclass(event, IntegrationEvent)
             if not seems_received or _is_certainly_sent(event, messaging, subscriptions):
                 yield topic
+
+
+def _has_foreign_format(topic: str, messaging: Messaging) -> bool:
+    """A decoder does not count on the default topic, where the service still sends CloudEvents."""
+    topic_format = messaging.formats.get(topic)
+    resolver = getattr(messaging.inspected, "topics", None)
+    settings = resolver.source if isinstance(resolver, ConfigurableTopicResolver) else None
+    if settings is not None and topic == settings.get("event.topic.default"):
+        return isinstance(topic_format, JavaFormat | JavaBroadcastFormat)
+    return topic_format is not None
 
 
 def _is_certainly_sent(

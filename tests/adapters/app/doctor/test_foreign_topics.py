@@ -56,7 +56,13 @@ def foreign(app):
         ({Paid: ["shop-dead-letter", "orders-dead-letter"]}, {}, {"orders-dead-letter"}),
         ({Refunded: None}, {}, {"shop"}),
         ({Refunded: None, Mail: None}, {}, set()),
-        ({Paid: None}, {"formats": {"shop": decode}}, {"shop"}),
+        ({Paid: None}, {"formats": {"shop": decode}}, set()),
+        ({Paid: None}, {"formats": {"shop": JavaFormat({"P": Paid})}}, {"shop"}),
+        (
+            {Paid: None},
+            {"formats": {"orders": decode}, "settings": {"event.topic.shop.paid": "orders"}},
+            {"orders"},
+        ),
         ({Paid: None, Mail: None}, {"formats": {"shop": decode}}, set()),
         (
             {Paid: None},
