@@ -58,6 +58,13 @@ class _StreamCursor:
     def __getattr__(self, name: str) -> Any:  # noqa: ANN401  # a member of the driver's cursor
         return getattr(self._cursor, name)
 
+    def __setattr__(self, name: str, value: object) -> None:
+        is_own = name.startswith("_") or name == "is_streaming"
+        if is_own:
+            super().__setattr__(name, value)
+        else:  # such as arraysize
+            setattr(self._cursor, name, value)
+
     def __iter__(self) -> Iterator[object]:
         return iter(self.fetchone, None)
 
@@ -74,7 +81,8 @@ class _StreamCursor:
     def fetchone(self) -> object:
         return self._cursor.fetchone() if self._rest is None else next(iter(self._take(1)), None)
 
-    def fetchmany(self, size: int = 1) -> object:
+    def fetchmany(self, size: int | None = None) -> object:
+        size = self._cursor.arraysize if size is None else size
         return self._cursor.fetchmany(size) if self._rest is None else self._take(size)
 
     def fetchall(self) -> object:

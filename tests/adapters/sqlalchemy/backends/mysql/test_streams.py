@@ -158,3 +158,14 @@ def test_an_error_in_a_later_row_is_raised(session):
 
     with pytest.raises(sa.exc.DBAPIError, match="more than 1 row"):
         list(in_batches(session, sa.select(Order, two_rows).order_by(Order.id)))
+
+
+@pytest.mark.parametrize("session", ["pymysql", "mysqldb"], indirect=True)
+@pytest.mark.parametrize("reads_ahead", [False, True])
+def test_the_cursor_follows_its_arraysize(session, reads_ahead):
+    with session.execute(sa.select(Line.__table__).execution_options(yield_per=BATCH)) as result:
+        result.cursor.arraysize = 5
+        if reads_ahead:
+            result.cursor.read_ahead()
+
+        assert len(result.cursor.fetchmany()) == 5
