@@ -38,7 +38,7 @@ class TopicReader:
 
     def offsets(self) -> dict[int, range]:
         """Return the current offsets of each partition that has records."""
-        offsets = {number: self._offsets_of(number) for number in self.partitions()}
+        offsets = {number: self.offsets_of(number) for number in self.partitions()}
         return {number: found for number, found in offsets.items() if found}
 
     def committed(self, partitions: Iterable[int]) -> dict[int, int]:
@@ -71,8 +71,8 @@ class TopicReader:
             self.client.pause([TopicPartition(self.topic, partition)])
         return found
 
-    def _offsets_of(self, number: int) -> range:
-        """Wait for the partition's leader, which is missing in a new topic and after a failover."""
+    def offsets_of(self, number: int) -> range:
+        """Return a partition's offsets. Wait for its leader, as in a new topic or a failover."""
         seconds = self.timeout.total_seconds()
         deadline = time.monotonic() + seconds
         partition = TopicPartition(self.topic, number)

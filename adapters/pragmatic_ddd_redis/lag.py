@@ -20,26 +20,27 @@ def consumer_lag(config: RedisConfig, topics: Collection[str]) -> list[ConsumerL
     if group is None:
         return []
     streams = [stream for topic in topics for stream in streams_of(topic, config.partitions)]
-    with _connected(config) as connections:
+    with connected(config) as connections:
         found = [_lag(connections, stream, group) for stream in streams]
     return [lag for lag in found if lag is not None]
 
 
 def topics_without_group(config: RedisConfig, group: str, topics: Collection[str]) -> list[str]:
     """Return the topics with a stream that lacks the group, or raise ``InfrastructureError``."""
-    with _connected(config) as connections:
+    with connected(config) as connections:
         return [
             topic
             for topic in topics
             if not all(
-                connections.execute("EXISTS", stream) and _group_state(connections, stream, group)
+                connections.execute("EXISTS", stream) and group_state(connections, stream, group)
                 for stream in streams_of(topic, config.partitions)
             )
         ]
 
 
 @contextlib.contextmanager
-def _connected(config: RedisConfig) -> Iterator[RedisConnections]:
+def connected(config: RedisConfig) -> Iterator[RedisConnections]:
+    """Connect for the duration of the block, and translate errors to ``InfrastructureError``."""
     with contextlib.closing(config.connections()) as connections:
         try:
             yield connections
@@ -47,7 +48,8 @@ def _connected(config: RedisConfig) -> Iterator[RedisConnections]:
             raise InfrastructureError(f"Redis at {config.address}: {error}") from error
 
 
-def _group_state(connections: RedisConnections, stream: str, group: str) -> dict[bytes, Any] | None:
+def group_state(connections: RedisConnections, stream: str, group: str) -> dict[bytes, Any] | None:
+    """Return the group's fields of ``XINFO GROUPS``, if it exists. The stream must exist."""
     groups: Any = connections.execute("XINFO", "GROUPS", stream)
     states = (dict(zip(fields[::2], fields[1::2], strict=True)) for fields in groups)
     return next((state for state in states if state[b"name"] == group.encode()), None)
@@ -55,7 +57,7 @@ def _group_state(connections: RedisConnections, stream: str, group: str) -> dict
 
 def _lag(connections: RedisConnections, stream: str, group: str) -> ConsumerLag | None:
     execute: Any = connections.execute
-    state = _group_state(connections, stream, group) if execute("XLEN", stream) else None
+    state = group_state(connections, stream, group) if execute("XLEN", stream) else None
     if state is None:
         return None
     # Redis reports no lag before 7.0, or after a deletion. The count is then a lower bound.

@@ -72,6 +72,7 @@ from pragmatic_ddd_rocketmq_remoting.diagnosis import ClusterCheck, delay_findin
 from pragmatic_ddd_rocketmq_remoting.events import PROPERTIES
 from pragmatic_ddd_rocketmq_remoting.lag import consumer_lag
 from pragmatic_ddd_rocketmq_remoting.new_groups import set_start_positions
+from pragmatic_ddd_rocketmq_remoting.positions import RocketMqPositions
 from pragmatic_ddd_rocketmq_remoting.settings import redeliveries_of
 from pragmatic_ddd_rocketmq_remoting.start_positions import topics_without_position
 from pragmatic_ddd_rocketmq_remoting.topic_setup import create_topics
@@ -297,6 +298,14 @@ class RocketMqEventManager(ConfiguredEventManager):
         if (group := self.config.consumer_group) is None:
             return []
         return set_start_positions(remoting_client(self.config), group, topics, options)
+
+    @property
+    def internals(self) -> RocketMqPositions:
+        """The group's positions, for the library's own packages.
+
+        :meta private:
+        """
+        return RocketMqPositions(remoting_client(self.config), self.config.consumer_group)
 
     @property
     def _consumer_group(self) -> str | None:

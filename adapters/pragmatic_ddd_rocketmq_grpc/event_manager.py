@@ -60,6 +60,7 @@ from pragmatic_ddd_rocketmq_remoting.dead_letter_writer import DeadLetterWriter
 from pragmatic_ddd_rocketmq_remoting.lag import consumer_lag
 from pragmatic_ddd_rocketmq_remoting.new_groups import set_start_positions
 from pragmatic_ddd_rocketmq_remoting.offsets import store_offsets_of_added_queues
+from pragmatic_ddd_rocketmq_remoting.positions import RocketMqPositions
 from pragmatic_ddd_rocketmq_remoting.settings import (
     GROUP_OPTIONS,
     redeliveries_of,
@@ -225,6 +226,14 @@ class RocketMqGrpcEventManager(ConfiguredEventManager):
             problem = "the proxy cannot create topics: set rocketmq-grpc.name-server to host:port"
             raise ConfigurationError([problem])
         return client
+
+    @property
+    def internals(self) -> RocketMqPositions:
+        """The group's positions, for the library's own packages.
+
+        :meta private:
+        """
+        return RocketMqPositions(remoting_client(self.config), self.config.consumer_group)
 
     @property
     def _consumer_group(self) -> str | None:

@@ -1,0 +1,38 @@
+"""Compares a group's offsets with the records that Kafka still has, without joining the group."""
+
+import attrs
+
+from pragmatic_ddd.application.events.positions import GroupPositions, QueuePosition, Unread
+from pragmatic_ddd_kafka.client import OAuthCallback
+from pragmatic_ddd_kafka.config import KafkaConfig
+from pragmatic_ddd_kafka.topic_reader import open_reader
+
+
+@attrs.frozen
+class KafkaPositions(GroupPositions):
+    """The offsets of the configured group."""
+
+    config: KafkaConfig
+    oauth_callback: OAuthCallback | None
+
+    def unread(self, topic: str) -> Unread:
+        if (group := self.config.consumer_group) is None:
+            return Unread()
+        with open_reader(self.config, group, topic, self.oauth_callback) as reader:
+            # Read before the offsets, which a running group advances ahead of the deletions.
+            stored = {number: reader.offsets_of(number) for number in reader.partitions()}
+            committed = reader.committed(stored) if stored else {}
+        partitions = [
+            QueuePosition(None if offset < 0 else offset, stored[number])
+            for number, offset in committed.items()
+        ]
+        skips_records = self.config.auto_offset_reset != "earliest" and any(
+            partition.offset is None and partition.stored for partition in partitions
+        )
+        found = Unread.of(partitions)
+        return Unread(
+            is_kept=found.is_kept and not skips_records,
+            expired=found.expired,
+            # A group that has read everything stays in front of the last transaction's marker.
+            may_be_markers=all(partition.expired <= 1 for partition in partitions),
+        )

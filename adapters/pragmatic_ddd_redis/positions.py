@@ -1,0 +1,47 @@
+"""Compares a group's position with the entries that Redis still has. It changes nothing."""
+
+from typing import Any
+
+import attrs
+
+from pragmatic_ddd.application.events.positions import GroupPositions, Unread
+from pragmatic_ddd_redis.client import RedisConnections
+from pragmatic_ddd_redis.config import RedisConfig
+from pragmatic_ddd_redis.lag import connected, group_state
+from pragmatic_ddd_redis.topology import streams_of
+
+
+@attrs.frozen
+class RedisPositions(GroupPositions):
+    """The positions of the configured group. Before 7.0, Redis does not count removed entries."""
+
+    config: RedisConfig
+
+    def unread(self, topic: str) -> Unread:
+        if (group := self.config.consumer_group) is None:
+            return Unread()
+        with connected(self.config) as connections:
+            streams = [
+                _unread(connections, stream, group)
+                for stream in streams_of(topic, self.config.partitions)
+            ]
+        return Unread(
+            is_kept=all(stream.is_kept for stream in streams),
+            expired=sum(stream.expired for stream in streams),
+        )
+
+
+def _unread(connections: RedisConnections, stream: str, group: str) -> Unread:
+    execute: Any = connections.execute  # each command has its own type of reply
+    if not execute("EXISTS", stream):
+        return Unread()
+    fields = execute("XINFO", "STREAM", stream)
+    counts = dict(zip(fields[::2], fields[1::2], strict=True))
+    state = group_state(connections, stream, group)
+    if state is None or b"entries-added" not in counts:
+        return Unread()
+    removed = counts[b"entries-added"] - counts[b"length"]
+    read = state[b"entries-read"]  # unknown from when a position is set until the next read
+    if read is None or execute("XRANGE", stream, "-", state[b"last-delivered-id"], "COUNT", 1):
+        return Unread(is_kept=not removed)
+    return Unread(is_kept=not removed, expired=max(0, removed - read))

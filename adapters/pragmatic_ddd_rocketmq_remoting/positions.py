@@ -1,0 +1,24 @@
+"""Compares a group's offsets with the messages that RocketMQ still has. It changes nothing."""
+
+import attrs
+
+from pragmatic_ddd.application.events.positions import GroupPositions, QueuePosition, Unread
+from pragmatic_ddd_rocketmq_remoting.client import Client
+from pragmatic_ddd_rocketmq_remoting.queues import queues_of
+
+
+@attrs.frozen
+class RocketMqPositions(GroupPositions):
+    """The offsets of a group. Without a client or a group, nothing is known."""
+
+    client: Client | None
+    group: str | None
+
+    def unread(self, topic: str) -> Unread:
+        if self.client is None or self.group is None:
+            return Unread()
+        # Read before the positions, which a running group advances ahead of the deletions.
+        stored = [(queue, queue.offsets()) for queue in queues_of(self.client, topic)]
+        return Unread.of(
+            [QueuePosition(queue.position_of(self.group), offsets) for queue, offsets in stored]
+        )

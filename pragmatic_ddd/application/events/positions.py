@@ -1,0 +1,80 @@
+"""Compares a consumer group's position with the messages that its broker still has."""
+
+import logging
+from abc import ABC, abstractmethod
+from collections.abc import Collection
+from typing import Self
+
+import attrs
+
+_logger = logging.getLogger(__name__)
+
+
+@attrs.frozen
+class QueuePosition:
+    """The next offset that a group reads in a queue or partition, and the offsets that it has."""
+
+    offset: int | None
+    stored: range
+
+    @property
+    def expired(self) -> int:
+        """The number of deleted offsets that the group has not read, as far as that is known."""
+        return 0 if self.offset is None else max(0, self.stored.start - self.offset)
+
+    @property
+    def is_intact(self) -> bool:
+        """Whether no unread message is gone. Without an offset, it must have its first one."""
+        return self.stored.start <= (self.offset or 0) <= self.stored.stop
+
+
+@attrs.frozen(kw_only=True)
+class Unread:
+    """What has become of the messages after a group's position in one topic.
+
+    Attributes:
+        is_kept: Whether the broker shows that the group has a position, and will get them all.
+        expired: How many the broker shows that it has deleted.
+        may_be_markers: Whether those can all be offsets that ended a producer's transactions.
+    """
+
+    is_kept: bool = False
+    expired: int = 0
+    may_be_markers: bool = False
+
+    @classmethod
+    def of(cls, queues: Collection[QueuePosition]) -> Self:
+        """Sum up the queues of a topic."""
+        has_position = any(queue.offset is not None for queue in queues)
+        return cls(
+            is_kept=has_position and all(queue.is_intact for queue in queues),
+            expired=sum(queue.expired for queue in queues),
+        )
+
+
+class GroupPositions(ABC):
+    """The ``internals`` of an event manager whose broker keeps a position for each group."""
+
+    @abstractmethod
+    def unread(self, topic: str) -> Unread:
+        """Ask the broker. It works without a start, and changes nothing.
+
+        Raises:
+            InfrastructureError: The broker is unreachable or denies access.
+        """
+
+
+def positions_of(manager: object) -> GroupPositions | None:
+    """Return the positions of an event manager's group, if it can read them."""
+    internals = getattr(manager, "internals", None)
+    return internals if isinstance(internals, GroupPositions) else None
+
+
+def broker_keeps_unread(manager: object, topic: str) -> bool:
+    """Return whether the broker shows that it has everything after the group's position."""
+    try:
+        positions = positions_of(manager)
+        return positions is not None and positions.unread(topic).is_kept
+    except Exception as error:  # noqa: BLE001  # the caller must assume a loss, whatever the cause
+        _logger.info("cannot tell whether topic %s still has all unread messages: %s", topic, error)
+        return False
