@@ -79,7 +79,10 @@ def show(
         target.require(target.subscribers().tables.sagas)
         sagas = target.sagas(group)
         if (detail := sagas.find(name, key)) is None:
-            raise CommandError(f"saga {name} has no instance {key!r}{_name_hint(sagas, name)}")
+            hint = _name_hint(sagas, name) or (
+                ": it has not started, or completed more than durable.saga-retention ago"
+            )
+            raise CommandError(f"saga {name} has no instance {key!r}{hint}")
     if as_json:
         print_json(views.instance_json(detail))
     else:
