@@ -7,6 +7,7 @@ import attrs
 from pragmatic_ddd.application.events.positions import GroupPositions, Unread
 from pragmatic_ddd_redis.client import RedisConnections
 from pragmatic_ddd_redis.config import RedisConfig
+from pragmatic_ddd_redis.errors import CommandError
 from pragmatic_ddd_redis.lag import connected, group_state
 from pragmatic_ddd_redis.topology import streams_of
 
@@ -33,9 +34,12 @@ class RedisPositions(GroupPositions):
 
 def _unread(connections: RedisConnections, stream: str, group: str) -> Unread:
     execute: Any = connections.execute  # each command has its own type of reply
-    if not execute("EXISTS", stream):
+    try:
+        fields = execute("XINFO", "STREAM", stream)
+    except CommandError as error:  # EXISTS would need a further permission
+        if "no such key" not in str(error):
+            raise
         return Unread()
-    fields = execute("XINFO", "STREAM", stream)
     counts = dict(zip(fields[::2], fields[1::2], strict=True))
     state = group_state(connections, stream, group)
     if state is None or b"entries-added" not in counts:

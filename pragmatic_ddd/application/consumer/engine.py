@@ -24,6 +24,7 @@ import attrs
 
 from pragmatic_ddd.application.background.threads import join_all, start_thread
 from pragmatic_ddd.application.consumer.lanes import Lanes
+from pragmatic_ddd.application.consumer.lost_position import LostPositionError
 from pragmatic_ddd.application.consumer.processing import ERROR_BACKOFF_SECONDS, MessageProcessor
 from pragmatic_ddd.application.health import ComponentHealth, consumer_health, least_healthy
 from pragmatic_ddd.application.logs.log_fields import inbound_fields
@@ -127,7 +128,8 @@ class _SourceRunner(Generic[RawT]):
     reader: threading.Thread | None = attrs.field(default=None, init=False)
     handlers: list[threading.Thread] = attrs.field(factory=list, init=False)
     _failures_in_a_row: int = attrs.field(default=0, init=False)
-    _next_reports: dict[tuple[bool, bool], float] = attrs.field(factory=dict, init=False)
+    _lost_position: str | None = attrs.field(default=None, init=False)
+    _next_reports: dict[tuple[bool, bool, bool], float] = attrs.field(factory=dict, init=False)
 
     @property
     def _logger(self) -> logging.Logger:
@@ -149,9 +151,10 @@ class _SourceRunner(Generic[RawT]):
     def check_health(self) -> ComponentHealth:
         is_failing = self._failures_in_a_row > 0
         threads = (self.reader, *self.handlers)
-        return least_healthy(
-            consumer_health(thread, is_reconnecting=is_failing) for thread in threads
-        )
+        states = [consumer_health(thread, is_reconnecting=is_failing) for thread in threads]
+        if (reason := self._lost_position) is not None:
+            states.insert(0, ComponentHealth.not_ready(reason))
+        return least_healthy(states)
 
     def _read(self) -> None:
         while not self.lanes.has_ended:
@@ -165,6 +168,7 @@ class _SourceRunner(Generic[RawT]):
             else:
                 if self._failures_in_a_row:
                     self._failures_in_a_row, self._next_reports = 0, {}
+                    self._lost_position = None
                     self._logger.info("%s has resumed receiving", self.source.name)
         if not self.lanes.is_idle:
             self._logger.error(
@@ -178,13 +182,16 @@ class _SourceRunner(Generic[RawT]):
 
     def _report(self, action: str, error: SourceUnavailableError) -> None:
         """Log an outage when it starts, and then once a minute."""
-        now, kind = time.monotonic(), (action == _RECEIVE, error.is_denied)
+        now = time.monotonic()
+        is_lost = isinstance(error, LostPositionError)
+        kind = (action == _RECEIVE, error.is_denied, is_lost)
         if now >= self._next_reports.get(kind, 0.0):
             self._next_reports[kind] = now + _REMINDER_SECONDS
-            level = logging.ERROR if error.is_denied else logging.WARNING
+            level = logging.ERROR if error.is_denied or is_lost else logging.WARNING
             self._logger.log(level, "%s cannot %s; retrying: %s", self.source.name, action, error)
 
     def _back_off(self, error: BaseException) -> None:
+        self._lost_position = str(error) if isinstance(error, LostPositionError) else None
         if isinstance(error, SourceUnavailableError):
             self._report(_RECEIVE, error)
         else:
