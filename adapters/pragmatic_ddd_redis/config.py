@@ -86,6 +86,9 @@ class RedisConfig:
         replicas: The number of replicas that must also acknowledge each event.
         max_length: The approximate number of entries that a stream keeps. Older ones are deleted,
             **even if a group has not read them**. By default, all are kept.
+        trim_after: The age at which an entry is deleted, if every group has acknowledged it. It
+            applies to the streams that the service publishes to and that have a group, and never
+            to dead letters. It does not restrain ``max_length``. By default, all entries are kept.
         largest_body_bytes: Larger events are rejected permanently.
         max_attempts: The number of attempts after which an event is dead-lettered.
         retry_backoff_base: The backoff before the second attempt. It doubles after each failure.
@@ -119,6 +122,10 @@ class RedisConfig:
     replicas: int = attrs.field(default=0, validator=between(0, 100))
     max_length: int | None = attrs.field(
         default=None, validator=validators.optional([of_type(int), validators.ge(1)])
+    )
+    trim_after: dt.timedelta | None = attrs.field(
+        default=None,
+        validator=validators.optional(between(dt.timedelta(seconds=1), dt.timedelta(days=3650))),
     )
     largest_body_bytes: int = attrs.field(
         default=4 * 1024 * 1024, validator=between(1, 512 * 1024 * 1024)

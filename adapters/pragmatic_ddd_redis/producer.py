@@ -6,7 +6,7 @@ pipeline or a transaction, the commands after a failed one would still run.
 
 import logging
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 import attrs
 
@@ -104,7 +104,11 @@ class _Run:
 
 @attrs.define(eq=False, kw_only=True)
 class StreamPublisher:
-    """Adds events to streams. Thread-safe. See ``RedisConfig`` for the attributes."""
+    """Adds events to streams. Thread-safe. See ``RedisConfig`` for the other attributes.
+
+    Attributes:
+        on_topic: Called with the topic of each event, before it is sent.
+    """
 
     connections: RedisConnections
     confirmation: Confirmation
@@ -112,6 +116,7 @@ class StreamPublisher:
     max_length: int | None
     largest_body_bytes: int
     source: str
+    on_topic: Callable[[str], None] | None = None
     _no_scripts_until: float = attrs.field(default=0.0, init=False)
 
     def check(self) -> None:
@@ -162,6 +167,8 @@ class StreamPublisher:
                 f"the body has {size} bytes, at most {self.largest_body_bytes} are allowed "
                 f"(redis.largest-body-bytes)"
             )
+        if self.on_topic is not None:
+            self.on_topic(outgoing.topic)
         fields = fields_of(message, outgoing.addressee, source=self.source)
         stream = stream_of(outgoing.topic, message.aggregate_id, self.partitions)
         command = xadd(stream, fields, max_length=self.max_length)

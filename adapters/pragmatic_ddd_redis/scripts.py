@@ -129,6 +129,32 @@ if redis.call('XLEN', KEYS[1]) == 0 then return -1 end
 return 0
 """
 
+TRIM: Final = """
+-- KEYS: stream. ARGV: age in milliseconds, count. Returns whether more may be left to delete.
+-- Deletes up to about that many old entries that every group has acknowledged. In one script, no
+-- group can be created or rewound between the check and the deletion. Each group's last delivered
+-- entry stays, which shows that nothing after it was deleted.
+local stream = KEYS[1]
+if redis.call('XLEN', stream) == 0 then return 0 end
+local groups = redis.call('XINFO', 'GROUPS', stream)
+if #groups == 0 then return 0 end
+local time = redis.call('TIME')
+local before = time[1] * 1000 + math.floor(time[2] / 1000) - ARGV[1]
+local function keep(id) before = math.min(before, tonumber(string.match(id, '^%d+'))) end
+for _, found in ipairs(groups) do
+  local named = {}
+  for place = 1, #found, 2 do named[found[place]] = found[place + 1] end
+  keep(named['last-delivered-id'])
+  local pending = redis.call('XPENDING', stream, named['name'], '-', '+', 1)[1]
+  if pending then keep(pending[1]) end
+end
+local first_kept = string.format('%.0f-0', before)
+-- Only approximate trimming has a limit. It deletes whole nodes, so less than one is left after it.
+if redis.call('XTRIM', stream, 'MINID', '~', first_kept, 'LIMIT', ARGV[2]) > 0 then return 1 end
+redis.call('XTRIM', stream, 'MINID', first_kept)
+return 0
+"""
+
 JOIN: Final = """
 -- KEYS: members. ARGV: consumer name, milliseconds. Returns the names of all live consumers.
 local time = redis.call('TIME')

@@ -24,6 +24,7 @@ def test_only_the_url_is_required() -> None:
     assert config.address == "localhost:6379"
     assert config.durability == "append-only"
     assert config.max_length is None
+    assert config.trim_after is None
     assert config.partitions == 1
     assert config.longest_call == 3 * config.send_timeout
 
@@ -43,6 +44,7 @@ def test_every_setting_has_a_key() -> None:
         durability="synced",
         replicas="1",
         max_length="100000",
+        trim_after="7d",
         largest_body_bytes="1000",
         max_attempts="5",
         retry_backoff_base="10ms",
@@ -70,6 +72,7 @@ def test_every_setting_has_a_key() -> None:
         "ssl_keyfile": "own.key",
     }
     assert config.max_length == 100_000
+    assert config.trim_after == dt.timedelta(days=7)
     assert config.delay == dt.timedelta(seconds=5)
 
 
@@ -119,6 +122,7 @@ def test_an_invalid_url_is_rejected_without_being_echoed(url: str) -> None:
         ({"new_group_starts_at": "0"}, "new_group_starts_at"),
         ({"partitions": 0}, "partitions"),
         ({"replicas": -1}, "replicas"),
+        ({"trim_after": dt.timedelta()}, "trim_after"),
         ({"max_length": 0}, "max_length"),
         ({"max_attempts": 0}, "max_attempts"),
         ({"send_timeout": dt.timedelta()}, "send_timeout"),
