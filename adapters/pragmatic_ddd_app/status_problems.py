@@ -1,6 +1,7 @@
 """The problems that ``status`` and the console's overview list, and which of them fail a check."""
 
 import datetime as dt
+import shlex
 from collections.abc import Iterator, Sequence
 
 import attrs
@@ -62,6 +63,8 @@ def find_problems(
         dead-letters: The outbox or a subscriber has a dead letter.
         no-worker: A subscriber has no worker. For 5 minutes, this is only a warning, because ``run
             --once`` leaves such gaps.
+        kept-rows: The outbox keeps sent rows for a subscriber that has had no worker for an hour.
+            This is always only a warning.
         failing-subscribers, blocked-subscribers, unserved-subscribers, paused-subscribers: A
             subscriber has that ``activity``.
         clock-set-back: A subscriber's waiting event was stored more than 2 minutes ahead of the
@@ -87,6 +90,7 @@ def find_problems(
         detail = f"{'needs' if count == 1 else 'need'} a replay or a skip."
         problems.append(StatusProblem("dead-letters", counted(count, "dead letter"), detail))
     problems += _of_subscribers(subscribers)
+    problems += _kept_rows(subscribers)
     problems += _clock_set_back(subscribers)
     problems += _falling_behind(subscribers)
     if timers is not None and timers.oldest_overdue_age >= _MOMENT:
@@ -160,6 +164,27 @@ def _of_subscribers(subscribers: Sequence[SubscriberStatus]) -> Iterator[StatusP
             subject = counted(len(affected), "subscriber")
             detail = f"{'is' if len(affected) == 1 else 'are'} {state}: {_names(affected)}."
             yield StatusProblem(f"{state}-subscribers", subject, detail)
+
+
+def _kept_rows(subscribers: Sequence[SubscriberStatus]) -> Iterator[StatusProblem]:
+    for status in subscribers:
+        if not status.kept_in_outbox:
+            continue
+        remove = ["pragmatic-ddd", "subscribers", "remove", status.name, "--group", status.group]
+        if status.has_worker:  # its other event names are in use
+            commands = [[*remove, "--event-type", name] for name in status.kept_in_outbox]
+        else:
+            commands = [remove]
+        yield StatusProblem(
+            "kept-rows",
+            f"Subscriber {status.name}",
+            f"has not received at least {counted(sum(status.kept_in_outbox.values()), 'message')} "
+            "from the broker. The outbox keeps them until its worker starts. If the subscription "
+            "is retired, release them with "
+            + " and ".join(f"`{shlex.join(command)}`" for command in commands)
+            + ".",
+            fails_check=False,
+        )
 
 
 def _clock_set_back(subscribers: Sequence[SubscriberStatus]) -> Iterator[StatusProblem]:

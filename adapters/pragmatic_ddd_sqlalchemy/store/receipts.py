@@ -76,6 +76,11 @@ def read_latest_topics(connection: sa.Connection, outbox: sa.Table, broker: str)
     return {send.topic for send in sends if send.kind == broker and send.topic}
 
 
+def is_local(receipt: str | None) -> bool:
+    """Return whether a row went to its subscribers without a broker."""
+    return receipt == STORED_RECEIPT or (receipt or "").startswith(f"{IN_PROCESS}:")
+
+
 def _parse(receipt: str) -> tuple[str, str | None] | None:
     if receipt == STORED_RECEIPT:
         return GROUP, None

@@ -162,7 +162,7 @@ class Statements(Generic[T]):
         find_parked: Selects one such row, even if it is locked.
         wake: Makes rows due by id.
         lock_purgeable: Selects up to ``limit`` rows sent or skipped at least ``older_than`` seconds
-            ago.
+            ago, with their receipts.
         delete: Deletes rows by id.
     """
 

@@ -306,7 +306,7 @@ SELECT o.id FROM {parked} FOR UPDATE {of_o} SKIP LOCKED
 UPDATE {ids} {by_id} SET o.due_at = {due_first}
 """,
     lock_purgeable="""
-SELECT o.id FROM {outbox} AS o FORCE INDEX ({ended})
+SELECT o.id, o.receipt FROM {outbox} AS o FORCE INDEX ({ended})
 WHERE o.sent_at <= UTC_TIMESTAMP(6) - INTERVAL :older_than SECOND
     AND o.status IN ('SENT', 'SKIPPED')
 ORDER BY o.sent_at LIMIT :limit

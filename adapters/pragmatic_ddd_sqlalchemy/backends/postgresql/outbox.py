@@ -316,7 +316,7 @@ WHERE o.id IN ({ids})
 """,
     # Without the CASE, statistics from before any row was sent would lead to a table scan.
     lock_purgeable="""
-SELECT o.id FROM {outbox} AS o
+SELECT o.id, o.receipt FROM {outbox} AS o
 WHERE o.sent_at <= (SELECT clock_timestamp() - make_interval(secs => CAST(:older_than AS float)))
     AND CASE WHEN o.status IN ('SENT', 'SKIPPED') THEN true ELSE false END
 ORDER BY o.sent_at LIMIT :limit

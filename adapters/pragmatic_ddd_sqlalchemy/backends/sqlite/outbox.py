@@ -285,7 +285,7 @@ WHERE o.id IN ({ids})
     find_parked="SELECT o.id FROM {parked} LIMIT 1",
     wake="UPDATE {outbox} AS o SET due_at = {due_first} WHERE o.id IN ({ids})",
     lock_purgeable="""
-SELECT o.id FROM {outbox} AS o
+SELECT o.id, o.receipt FROM {outbox} AS o
 WHERE o.sent_at IS NOT NULL AND o.status IN ('SENT', 'SKIPPED') AND o.sent_at
     <= strftime('%Y-%m-%d %H:%M:%f', 'now', printf('%+.6f seconds', -:older_than)) || '000'
 ORDER BY o.sent_at LIMIT :limit

@@ -1,0 +1,141 @@
+"""What a worker takes from the outbox at its start, and what it must leave alone."""
+
+from unittest import mock
+
+import pytest
+
+from pragmatic_ddd_app.runtime import missed_events
+from pragmatic_ddd_sqlalchemy.tables import outbox_message
+from tests.adapters.app.runtime.absence.shop import DAY, Invoice
+from tests.support.durable.service import HOUR, TABLES, Echo, Step, change, rows
+
+pytestmark = pytest.mark.service("redis")
+
+
+@pytest.fixture
+def stopped(shop):
+    """A service whose worker has handled ``a1``, and has just stopped."""
+    shop.send("a1")
+    shop.work()
+    shop.pass_time(HOUR / 30)
+    return shop
+
+
+def test_expired_events_are_handled_before_later_ones(stopped):
+    stopped.send("a2 a3")
+    stopped.pass_time(10 * DAY)
+    stopped.expire()
+    stopped.purge_outbox()
+    stopped.send("a4")
+
+    stopped.work()
+
+    assert stopped.handled["ledger"] == ["a1", "a2", "a3", "a4"]
+
+
+def test_a_backlog_that_was_skipped_on_an_intact_broker_is_not_copied(stopped):
+    stopped.send("a2")
+    stopped.skip_backlog()
+    stopped.pass_time(DAY)
+
+    stopped.work()
+
+    assert stopped.handled["ledger"] == ["a1"]
+
+
+def test_an_ordinary_start_does_not_ask_the_broker_despite_a_retired_subscription(stopped):
+    del stopped.subscribers["invoices"]
+    stopped.pass_time(DAY)
+    stopped.send("a2")
+    stopped.work()
+
+    with mock.patch.object(missed_events, "broker_keeps_unread") as ask:
+        stopped.work()
+
+    ask.assert_not_called()
+
+
+def test_the_backlog_at_the_stop_is_not_overtaken(stopped):
+    stopped.send("a2")
+    stopped.pass_time(5 * HOUR)
+    with stopped.app({"durable.receive": False}, roles="consume"):
+        stopped.send("a3")
+    stopped.pass_time(DAY)
+    stopped.expire(keep=lambda unread: unread)
+
+    stopped.work()
+
+    assert stopped.handled["ledger"] == ["a1", "a2", "a3"]
+
+
+def test_an_event_whose_delivery_was_purged_is_not_copied(stopped):
+    stopped.send("a2")
+    stopped.work()
+    with stopped.engine.begin() as connection:  # as a purge by the clock does
+        connection.execute(TABLES.deliveries.delete().where(TABLES.deliveries.c.id == 1))
+    stopped.pass_time(DAY)
+    stopped.expire()
+
+    stopped.work()
+
+    assert stopped.handled["ledger"] == ["a1", "a2"]
+
+
+def test_a_name_that_was_subscribed_to_in_the_absence_keeps_its_place(shop):
+    shop.subscribers["ledger"] = [Step]
+    shop.send("a1")
+    shop.work()
+    shop.pass_time(HOUR)
+    shop.send_all([(Echo, "a2"), (Step, "a3")])
+    shop.pass_time(DAY)
+    shop.expire(keep=lambda unread: unread)
+    shop.subscribers["ledger"] = [Step, Echo]
+
+    shop.work()
+
+    assert shop.handled["ledger"] == ["a1", "a2", "a3"]
+
+
+def test_a_group_that_has_handled_nothing_gets_only_its_jobs(shop):
+    """A consumer that was not durable may have handled the events."""
+    shop.send_all([(Step, "a1"), (Invoice, "i1")])
+    shop.pass_time(DAY)
+    shop.expire()
+
+    shop.work()
+
+    assert shop.handled == {"invoices": ["i1"]}
+
+
+def test_a_name_that_is_served_elsewhere_is_not_copied(stopped):
+    stopped.settings["durable.served-elsewhere"] = Invoice.event_type
+    stopped.send("i1", Invoice)
+    stopped.pass_time(DAY)
+    stopped.expire()
+
+    stopped.work()
+
+    assert "invoices" not in stopped.handled
+
+
+def test_an_invalid_row_does_not_fail_the_start(stopped):
+    stopped.send("b2 a3")
+    change(stopped.engine, outbox_message, outbox_message.c.aggregate_id == "b", headers="[")
+    stopped.pass_time(DAY)
+    stopped.expire()
+
+    stopped.work()
+
+    assert stopped.handled["ledger"] == ["a1", "a3"]
+
+
+def test_a_returning_worker_keeps_the_deliveries_that_show_duplicates(stopped):
+    stopped.pass_time(10 * DAY)
+    stopped.forget_position()
+
+    with stopped.app(roles="consume") as worker:
+        stopped.purge_deliveries(worker)
+        stopped.drain(worker)
+
+    assert stopped.handled["ledger"] == ["a1"]
+    assert rows(stopped.engine, "SELECT id FROM durable_delivery") == [(1,)]
