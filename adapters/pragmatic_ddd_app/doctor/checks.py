@@ -40,6 +40,7 @@ from pragmatic_ddd.application.diagnosis import (
 )
 from pragmatic_ddd.application.durable.config import DurableConfig
 from pragmatic_ddd.application.events.java_topic_keys import java_topic_keys
+from pragmatic_ddd.application.events.positions import positions_of
 from pragmatic_ddd.application.inputs.arguments import offers
 from pragmatic_ddd.application.logs.disabled_loggers import logging_problems
 from pragmatic_ddd.application.logs.log_lines import describe_error
@@ -61,6 +62,7 @@ from pragmatic_ddd_app.doctor.subscriber_checks import (
     LagResult,
     SubscribersResult,
     delay_problems,
+    expiry_problems,
     inbox_problems,
     measure_lag,
 )
@@ -364,13 +366,16 @@ class ApplicationChecks:
         try:
             topics = self.subscriptions.topics(self.roles, published=False)
             self._lag, problems = measure_lag(lambda: manager.consumer_lag(topics), group)
+            if (positions := positions_of(manager)) is not None:
+                foreign = foreign_topics(self.messaging, self.subscriptions)
+                problems += expiry_problems(positions, group, topics, foreign)
         except Exception as error:  # a custom event manager may raise anything
             if any(finding.check == "topics" for finding in self._broker_findings or ()):
                 raise CheckSkippedError("cannot read the lag: see topics") from error
             cause = without_passwords(describe_error(error))
             fix = "fix the cause of that error, or pass --skip consumer-lag"
             return [warning(f"cannot read the lag of group {group}: {cause}", fix)]
-        if not self._lag:
+        if not (self._lag or problems):
             raise CheckSkippedError(f"the broker does not report it for group {group}")
         return problems
 

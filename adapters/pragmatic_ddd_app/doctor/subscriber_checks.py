@@ -2,14 +2,15 @@
 
 import functools
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 
 import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.capabilities import ILimitsDelays
-from pragmatic_ddd.application.diagnosis import Problem, counted, warning
+from pragmatic_ddd.application.diagnosis import Problem, Severity, counted, warning
 from pragmatic_ddd.application.events.delays import DelayLimitation
+from pragmatic_ddd.application.events.positions import GroupPositions
 from pragmatic_ddd.application.inputs.arguments import offers
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports import ConsumerLag, Delivery, IConfigurationSource
@@ -28,6 +29,11 @@ _CATCH_UP = (
     "check that a consumer is running (`pragmatic-ddd run`), and look for a failing or slow "
     "handler in its log; if it is only busy, run more consumers, up to one for each partition or "
     "queue, or raise the setting consumer-threads, which every broker except Redis has"
+)
+_RECOVER = (
+    "start a worker, which takes the service's own events from the outbox if it has been stopped "
+    "for an hour; ask the publishers to resend any others, and to keep messages for longer. See "
+    '"Unread messages have expired" in docs/limits/brokers.md'
 )
 
 
@@ -85,6 +91,24 @@ def inbox_problems(uses: Sequence[InboxUse], database: DatabaseChecks) -> Iterat
                 raise
             raise OutboxStoreError(f"{type(error).__name__}: {error}") from error
     yield from found
+
+
+def expiry_problems(
+    positions: GroupPositions, group: str, topics: Collection[str], foreign: Collection[str]
+) -> Iterator[Problem]:
+    """Find the topics in which the broker has deleted messages that the group has not read."""
+    for topic in topics:
+        unread = positions.unread(topic)
+        if not unread.expired:
+            continue
+        problem = (
+            f"the broker has deleted {counted(unread.expired, 'message')} of {topic} that group "
+            f"{group} had not read"
+        )
+        if unread.may_be_markers and topic in foreign:  # our own producers use no transactions
+            yield warning(f"{problem}, unless its producer uses transactions", _RECOVER)
+        else:
+            yield Problem(problem, _RECOVER, Severity.ERROR)
 
 
 def measure_lag(

@@ -1,0 +1,59 @@
+"""A group that was deleted, and entries that were trimmed unread."""
+
+import time
+
+import pytest
+
+from tests.broker_suites.lost_positions import LostPositionTests, a_message, printed_commands
+from tests.support.shops.redis import a_client, an_event_manager
+
+pytestmark = pytest.mark.service("redis")
+
+
+class TestRedis(LostPositionTests):
+    over = "redis"
+    start_at_the_end = {"redis.new-group-starts-at": "newest"}  # noqa: RUF012
+
+    def create_topic(self, worker):
+        """The first entry creates it."""
+
+    def publish(self, worker, number, *, days_ago):
+        draft = f"{worker.topic}-draft"
+        with an_event_manager(draft) as manager, a_client() as client:
+            manager.publish_stored(a_message(number))
+            ((_, fields),) = client.xrange(draft)
+            client.delete(draft)
+            milliseconds = int((time.time() - days_ago * 86400) * 1000)
+            client.xadd(worker.topic, fields, id=f"{milliseconds}-*")
+
+    def forget_position(self, worker):
+        with a_client() as client:
+            assert client.xgroup_destroy(worker.topic, worker.group)
+
+    def is_absent(self, worker):
+        with a_client() as client:
+            return not client.xinfo_groups(worker.topic)
+
+    def run(self, command):
+        assert command[0] == "redis-cli"
+        with a_client() as client:
+            client.execute_command(*command[1:])
+
+    def delete_messages(self, worker, count):
+        with a_client() as client:
+            added = client.xinfo_stream(worker.topic)["entries-added"]
+            client.xtrim(worker.topic, maxlen=added - count, approximate=False)
+
+    def test_a_group_that_is_deleted_while_it_runs_is_not_created_again(self, tmp_path):
+        worker = self.worker_that_has_read(tmp_path, 30, 10)
+        worker.age_deliveries(purged=1)
+
+        with worker.application() as app:
+            self.publish(worker, 3, days_ago=1)
+            worker.wait_for(3)
+            self.forget_position(worker)
+            resume, _ = printed_commands(app)
+            self.publish(worker, 4, days_ago=0)
+            assert self.is_absent(worker)
+            self.run(resume)
+            worker.wait_for(3, 4)

@@ -1,0 +1,235 @@
+"""Tests of lost positions and deleted messages, which Kafka and Redis inherit."""
+
+import datetime as dt
+import logging
+import re
+import shlex
+from abc import ABC, abstractmethod
+from pathlib import Path
+from typing import Any
+
+import attrs
+import pytest
+import sqlalchemy as sa
+
+from pragmatic_ddd.application.diagnosis import Finding
+from pragmatic_ddd.application.events.positions import broker_keeps_unread
+from pragmatic_ddd.application.events.wire_format import direct_message
+from pragmatic_ddd.errors import OutboxStoreError
+from pragmatic_ddd.ports import OutboxMessage
+from pragmatic_ddd_app import Application
+from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
+from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
+from tests.broker_suites.durable_brokers import Counted, Service
+from tests.support.waiting import eventually
+
+_PATIENCE_SECONDS = 60
+_WAITING = "has no position for it"
+
+
+@attrs.define
+class Worker:
+    """A service with one subscriber, and the numbers that it has handled."""
+
+    service: Service
+    settings: dict[str, Any] = attrs.field(factory=dict)
+    handled: list[int] = attrs.field(factory=list)
+
+    @property
+    def topic(self) -> str:
+        return self.service.name
+
+    @property
+    def group(self) -> str:
+        return f"{self.service.name}-group"
+
+    def application(self, *, durable: bool = True) -> Application[sa.Engine]:
+        one_stream = {"redis.partitions": 1} if self.service.over == "redis" else {}
+        app = self.service.application(durable=durable, settings=one_stream | self.settings)
+        app.subscriber("journal", event_type=Counted)(
+            lambda event: self.handled.append(event.number)
+        )
+        return app
+
+    def wait_for(self, *numbers: int) -> None:
+        eventually(
+            lambda: len(self.handled) >= len(numbers),
+            lambda: self.handled,
+            seconds=_PATIENCE_SECONDS,
+        )
+        assert self.handled == list(numbers)
+
+    def age_deliveries(self, *, purged: int) -> None:
+        """Let ten days pass, and purge the first deliveries."""
+        then = dt.datetime.now(dt.UTC) - dt.timedelta(days=10)
+        engine = sa.create_engine(f"sqlite:///{self.service.folder}/shop.db", poolclass=sa.NullPool)
+        with engine.begin() as connection:
+            table = sa.Table("durable_delivery", sa.MetaData(), autoload_with=connection)
+            connection.execute(table.update().values(created_at=then, status_at=then))
+            first = sa.select(table.c.id).order_by(table.c.id).limit(purged)
+            connection.execute(table.delete().where(table.c.id.in_(first)))
+
+
+def a_message(number: int) -> OutboxMessage:
+    """Return a new event of the one aggregate."""
+    return direct_message(
+        Counted(aggregate_id="a", number=number), OrjsonEventSerializer(EventTypeRegistry(Counted))
+    )
+
+
+def printed_commands(app: Application[sa.Engine]) -> list[list[str]]:
+    """Wait until the consumer waits, and return the commands that its health names."""
+
+    def detail() -> str:
+        return app.health().components["consumers"].detail
+
+    eventually(lambda: _WAITING in detail(), detail, seconds=_PATIENCE_SECONDS)
+    return [shlex.split(command) for command in re.findall("`(.+?)`", detail())]
+
+
+def lag_findings(app: Application[sa.Engine], **options: Any) -> list[Finding]:  # noqa: ANN401
+    return [
+        finding
+        for result in app.run_checks(**options)
+        for finding in result.findings
+        if "has deleted" in finding.problem
+    ]
+
+
+class LostPositionTests(ABC):
+    """``over`` is a name from ``tests/support/brokers``. All events have one aggregate."""
+
+    over: str
+    start_at_the_end: dict[str, str]
+
+    @abstractmethod
+    def create_topic(self, worker: Worker) -> None:
+        """Create the topic, so that it keeps old messages."""
+
+    @abstractmethod
+    def publish(self, worker: Worker, number: int, *, days_ago: int) -> None:
+        """Add an event with that age on the broker."""
+
+    @abstractmethod
+    def forget_position(self, worker: Worker) -> None:
+        """Delete the group."""
+
+    @abstractmethod
+    def is_absent(self, worker: Worker) -> bool:
+        """Return whether the group has neither a member nor a position."""
+
+    @abstractmethod
+    def run(self, command: list[str]) -> None:
+        """Do what a printed command says."""
+
+    @abstractmethod
+    def delete_messages(self, worker: Worker, count: int) -> None:
+        """Delete the first messages, as the retention does."""
+
+    def worker_that_has_read(self, folder: Path, *days_ago: int) -> Worker:
+        worker = Worker(Service(self.over, folder))
+        self.create_topic(worker)
+        app = worker.service.with_topics(worker.application())
+        for number, days in enumerate(days_ago, 1):
+            self.publish(worker, number, days_ago=days)
+        with app:  # a new group reads any history
+            worker.wait_for(*range(1, len(days_ago) + 1))
+        worker.handled.clear()
+        return worker
+
+    def worker_without_position(self, folder: Path) -> Worker:
+        """It has forgotten event 1, remembers event 2, and has not read event 3."""
+        worker = self.worker_that_has_read(folder, 30, 10)
+        worker.age_deliveries(purged=1)
+        self.publish(worker, 3, days_ago=9)
+        self.forget_position(worker)
+        return worker
+
+    @pytest.mark.parametrize(("choice", "expected"), [(0, [3]), (1, [1, 3])], ids=["resume", "all"])
+    def test_a_group_without_its_position_waits_until_a_printed_command_is_run(
+        self, tmp_path, caplog, choice, expected
+    ) -> None:
+        worker = self.worker_without_position(tmp_path)
+
+        with worker.application() as app:
+            commands = printed_commands(app)
+            eventually(lambda: _WAITING in caplog.text)
+            health = app.health()
+            assert (health.is_live, health.components["consumers"].is_ready) == (True, False)
+            assert self.is_absent(worker)
+            assert worker.handled == []
+
+            self.run(commands[choice])
+
+            worker.wait_for(*expected)
+            eventually(lambda: app.health().is_ready)
+        (record,) = [record for record in caplog.records if _WAITING in record.getMessage()]
+        assert record.levelno == logging.ERROR
+
+    def test_a_database_outage_does_not_end_the_wait(self, tmp_path, monkeypatch) -> None:
+        worker = self.worker_without_position(tmp_path)
+        covered_since = SqlAlchemyDeliveryStore.covered_since
+        failures = [OutboxStoreError("the database is down")] * 3
+
+        def failing(*arguments, **options):
+            if failures:
+                raise failures.pop()
+            return covered_since(*arguments, **options)
+
+        monkeypatch.setattr(SqlAlchemyDeliveryStore, "covered_since", failing)
+        with worker.application() as app:
+            resume, _ = printed_commands(app)
+            eventually(lambda: self.is_absent(worker))
+            self.run(resume)
+            worker.wait_for(3)
+
+    def test_a_group_continues_by_itself_if_its_deliveries_cover_the_topic(self, tmp_path) -> None:
+        worker = self.worker_that_has_read(tmp_path, 10)
+        worker.age_deliveries(purged=0)
+        self.publish(worker, 2, days_ago=9)
+        self.forget_position(worker)
+
+        with worker.application():
+            worker.wait_for(2)
+
+    def test_non_durable_subscribers_read_everything_again(self, tmp_path) -> None:
+        worker = self.worker_without_position(tmp_path)
+
+        with worker.application(durable=False):
+            worker.wait_for(1, 2, 3)
+
+    def test_a_group_that_starts_at_the_end_does_not_wait(self, tmp_path) -> None:
+        worker = self.worker_without_position(tmp_path)
+        worker.settings = self.start_at_the_end
+
+        with worker.application():
+            eventually(lambda: self.publish(worker, 4, days_ago=0) or worker.handled)
+
+        assert set(worker.handled) == {4}
+
+    def test_only_the_deletion_of_unread_messages_is_an_error_of_doctor(self, tmp_path) -> None:
+        worker = self.worker_that_has_read(tmp_path, 0)
+        app = worker.application()
+        for number in (2, 3):
+            self.publish(worker, number, days_ago=0)
+        app.start(roles="write")
+        manager = app.event_manager
+        app.shutdown()
+        assert broker_keeps_unread(manager, worker.topic)
+        assert not broker_keeps_unread(manager, f"{worker.topic}-missing")
+
+        self.delete_messages(worker, 1)
+        assert lag_findings(app) == []
+        # After any trim, Redis is not trusted.
+        assert broker_keeps_unread(manager, worker.topic) == (self.over == "kafka")
+
+        for count, lost in ((2, "1 message "), (3, "2 messages ")):
+            self.delete_messages(worker, count)
+            (finding,) = lag_findings(app)
+            assert (finding.check, finding.severity) == ("consumer-lag", "error")
+            assert lost in finding.problem
+        assert not broker_keeps_unread(manager, worker.topic)
+        assert lag_findings(app, skip=["consumer-lag"]) == []
+
+        self.forget_position(worker)
+        assert not broker_keeps_unread(manager, worker.topic)
