@@ -19,7 +19,7 @@ from pragmatic_ddd_orjson.java_format import JavaBroadcastFormat, JavaFormat
 def foreign_topics(messaging: Messaging, subscriptions: Subscriptions) -> set[str]:
     """Return the topics that the subscribers read, and that no role of the service writes."""
     consumed = set(subscriptions.topics(["consume"], published=False))
-    return consumed.difference(_own_topics(messaging, subscriptions))
+    return consumed.difference(own_topics(messaging, subscriptions))
 
 
 def finding_for_service(finding: Finding, foreign: Collection[str]) -> Finding:
@@ -61,7 +61,8 @@ def _result_for_reader(result: SetupResult) -> SetupResult:
     return SetupResult(result.kind, result.name, status, detail)
 
 
-def _own_topics(messaging: Messaging, subscriptions: Subscriptions) -> Iterator[str]:
+def own_topics(messaging: Messaging, subscriptions: Subscriptions) -> Iterator[str]:
+    """Yield the topics that a role of the service writes, some of them repeatedly."""
     if messaging.group is not None:
         yield messaging.group + DEAD_LETTER_SUFFIX
     for subscription in subscriptions.declared:

@@ -58,6 +58,7 @@ from pragmatic_ddd_app.doctor.destination_checks import destination_problems
 from pragmatic_ddd_app.doctor.entity_sets import entity_set_notes
 from pragmatic_ddd_app.doctor.implicit_children import implicit_child_notes
 from pragmatic_ddd_app.doctor.move_check import move_problems
+from pragmatic_ddd_app.doctor.redis_capacity import redis_capacity_problems
 from pragmatic_ddd_app.doctor.subscriber_checks import (
     LagResult,
     SubscribersResult,
@@ -420,6 +421,7 @@ class ApplicationChecks:
                 yield finding
         if check != "broker":
             self._skip_if_broker_is_down()
+        yield from redis_capacity_problems(check, self.messaging, self.subscriptions)
 
     def _skip_if_broker_is_down(self) -> None:
         findings = self._broker_findings or ()
