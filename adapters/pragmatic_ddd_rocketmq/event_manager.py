@@ -356,6 +356,7 @@ class RocketMqEventManager(ConfiguredEventManager):
             raise PartitionUnavailableError(message.message_id, topic, reason)
         try:
             self._native_guard.check(sent)
+            self._routes.check_readable(topic, sent.sharding_key)
             receipt = self._producer.send(sent)
         except (RejectedMessageError, NotSentError, NotConfirmedError) as error:
             # The route may have arrived during the send.

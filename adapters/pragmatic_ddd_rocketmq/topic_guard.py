@@ -19,6 +19,7 @@ from pragmatic_ddd.ports.events import Receipt
 from pragmatic_ddd_rocketmq.errors import NoRouteError
 from pragmatic_ddd_rocketmq.messages import OutgoingMessage
 from pragmatic_ddd_rocketmq.producer import SendReceipt
+from pragmatic_ddd_rocketmq.topology import reject_unread_queue
 from pragmatic_ddd_rocketmq_remoting.client import Client, RemotingError, UnknownTopicError
 
 _misuse = MisuseLog(__name__)
@@ -88,7 +89,7 @@ class NativeTopicGuard:
         topic = message.topic
         if topic in self.confirmed_topics or (send := current_send.get()) is None:
             return
-        if self._is_missing(topic):
+        if self._is_missing(message):
             objection = self._guard.objection(topic, [message.sharding_key], send)
             # The receipt may be that of another thread, which has just created the topic.
             if objection is not None and topic not in self.confirmed_topics:
@@ -96,10 +97,12 @@ class NativeTopicGuard:
         if send.lease_seconds() <= self.send_seconds:
             raise NoRouteError(f"looking up topic {topic} has left too little of the lease")
 
-    def _is_missing(self, topic: str) -> bool:
+    def _is_missing(self, message: OutgoingMessage) -> bool:
+        """Also reject a queue without a reader, because no route may be cached yet."""
         try:
-            self.client.route(topic)
+            route = self.client.route(message.topic)
         except RemotingError as error:
             # The send reports unreachable name servers, without which it creates nothing.
             return isinstance(error, UnknownTopicError)
+        reject_unread_queue(message.topic, route, message.sharding_key)
         return False

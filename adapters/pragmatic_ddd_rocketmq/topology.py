@@ -23,7 +23,7 @@ import attrs
 
 from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.events.cluster_health import ClusterHealth
-from pragmatic_ddd_rocketmq.errors import RocketMqStartError
+from pragmatic_ddd_rocketmq.errors import NoRouteError, RocketMqStartError
 from pragmatic_ddd_rocketmq_remoting import routes
 from pragmatic_ddd_rocketmq_remoting.client import Client, RemotingError
 from pragmatic_ddd_rocketmq_remoting.diagnosis import USE_BUILTIN, hidden_pin, pin_advice
@@ -124,6 +124,25 @@ def queue_of(route: Route, sharding_key: str) -> tuple[str, int]:
     return "", 0
 
 
+def unread_queue_error(topic: str, route: Route, name: str, queue: int) -> NoRouteError | None:
+    """Return why a queue's events must wait, if it is beyond the read queues of its broker."""
+    # Without the read permission, reading is only paused. A template sets its own counts.
+    if route.is_template or queue < route.read_queues.get(name, queue + 1):
+        return None
+    return NoRouteError(
+        f"no consumer can read queue {queue} of topic {topic} on broker {name}, which has more "
+        "write queues than read queues; `pragmatic-ddd doctor` prints the command that repairs it"
+    )
+
+
+def reject_unread_queue(topic: str, route: Route, sharding_key: str) -> None:
+    """Raise ``NoRouteError`` if no consumer can read a key's queue."""
+    if any(count > route.read_queues.get(name, count) for name, count in route.queues.items()):
+        error = unread_queue_error(topic, route, *queue_of(route, sharding_key))
+        if error is not None:
+            raise error
+
+
 def _broker_of(route: Route, sharding_key: str) -> str:
     if len(route.queues) > 1:
         return queue_of(route, sharding_key)[0]
@@ -184,6 +203,11 @@ class Routes:
                 ).start()
         route = self._routes.get(topic)
         return "" if route is None else _broker_of(route, sharding_key)
+
+    def check_readable(self, topic: str, sharding_key: str) -> None:
+        """Raise ``NoRouteError`` if the cached route shows that a key's queue has no reader."""
+        if (route := self._routes.get(topic)) is not None:
+            reject_unread_queue(topic, route, sharding_key)
 
     def _refresh(self, topic: str) -> None:
         client = background_client(self.name_servers, self.credentials)

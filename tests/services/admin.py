@@ -39,7 +39,14 @@ def create_topic(
         raise TimeoutError(f"topic {name} has no route after {_ROUTE_LIMIT}")
 
 
-def update_topic(broker: Port, name: str, queues: int, message_type: MessageType) -> None:
+def update_topic(
+    broker: Port,
+    name: str,
+    queues: int,
+    message_type: MessageType,
+    *,
+    read_queues: int | None = None,
+) -> None:
     """Create or change a topic on one broker, without waiting for its route."""
     remoting.request(
         broker,
@@ -47,7 +54,7 @@ def update_topic(broker: Port, name: str, queues: int, message_type: MessageType
         {
             "topic": name,
             "defaultTopic": "TBW102",
-            "readQueueNums": str(queues),
+            "readQueueNums": str(read_queues or queues),
             "writeQueueNums": str(queues),
             "perm": str(_READ_AND_WRITE),
             "topicFilterType": "SINGLE_TAG",
