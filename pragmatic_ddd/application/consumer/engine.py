@@ -129,7 +129,7 @@ class _SourceRunner(Generic[RawT]):
     handlers: list[threading.Thread] = attrs.field(factory=list, init=False)
     _failures_in_a_row: int = attrs.field(default=0, init=False)
     _lost_position: str | None = attrs.field(default=None, init=False)
-    _next_reports: dict[tuple[bool, bool, bool], float] = attrs.field(factory=dict, init=False)
+    _next_reports: dict[tuple[bool, bool, str | None], float] = attrs.field(factory=dict, init=False)
 
     @property
     def _logger(self) -> logging.Logger:
@@ -183,11 +183,12 @@ class _SourceRunner(Generic[RawT]):
     def _report(self, action: str, error: SourceUnavailableError) -> None:
         """Log an outage when it starts, and then once a minute."""
         now = time.monotonic()
-        is_lost = isinstance(error, LostPositionError)
-        kind = (action == _RECEIVE, error.is_denied, is_lost)
+        # Each topic has its own command, so the next one is logged as soon as one is repaired.
+        lost_topic = error.topic if isinstance(error, LostPositionError) else None
+        kind = (action == _RECEIVE, error.is_denied, lost_topic)
         if now >= self._next_reports.get(kind, 0.0):
             self._next_reports[kind] = now + _REMINDER_SECONDS
-            level = logging.ERROR if error.is_denied or is_lost else logging.WARNING
+            level = logging.ERROR if error.is_denied or lost_topic else logging.WARNING
             self._logger.log(level, "%s cannot %s; retrying: %s", self.source.name, action, error)
 
     def _back_off(self, error: BaseException) -> None:

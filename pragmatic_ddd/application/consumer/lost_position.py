@@ -27,3 +27,4 @@ class LostPositionError(SourceUnavailableError):
             f"group had not read that far. To read everything again on purpose, run "
             f"`{read_again}`. The consumer then resumes without a restart"
         )
+        self.topic = topic
