@@ -38,7 +38,8 @@ class DurableConfig:
             process has stored. A process notices its own at once.
         retention: How long finished deliveries are kept, which is the deduplication window. If it
             is not set, the setting is the longer of 7 days and ``outbox.retention``, but at most
-            3650 days.
+            3650 days. With a broker, a subscriber's last deliveries are kept until it has later
+            ones.
         shutdown_timeout: How long a shutdown waits for running handlers.
         receive: If false, the subscribers handle what is stored, and leave new events on the
             broker. This drains the tables before a switch back.

@@ -73,6 +73,10 @@ def a_story(seed):
     thresholds = [retention / 2, outbox_retention, retention]
     absences = [limit + side * _MINUTE for limit in thresholds for side in (-1, 1)]
     gaps = [_MINUTE, retention / 4, retention / 2 + _MINUTE, retention + _MINUTE]
+    forgets = ("everything", "a prefix", "the position", "nothing", "both")[seed % 5]
+    meanwhile = [action for action in _MEANWHILE if choose.random() < 0.35]
+    if forgets == "the position" and "add subscriber" in meanwhile:
+        meanwhile.remove("add subscriber")  # it would get the old events, as after a rewind
     return Story(
         outbox_retention=outbox_retention,
         retention=retention,
@@ -84,8 +88,8 @@ def a_story(seed):
         lag=choose.choice([_MINUTE, 29 * _MINUTE, 31 * _MINUTE, 5 * HOUR]),
         missed=events(8),
         absence=choose.choice([HOUR + _MINUTE, 6 * WEEK, *absences]),
-        meanwhile=[action for action in _MEANWHILE if choose.random() < 0.35],
-        forgets=("everything", "a prefix", "the position", "nothing", "both")[seed % 5],
+        meanwhile=meanwhile,
+        forgets=forgets,
         kept_share=choose.random(),
         start=choose.choice(["once", "interrupted", "concurrent"]),
         later=events(4),
@@ -112,8 +116,9 @@ def play(shop, story, *, is_reference):
     if "some subscribers" in story.meanwhile:
         shop.work(subscribers=["invoices"])
     change_the_service(shop, story)
+    since = OutboxOperations(shop.store).database_time()
     shop.send_all(story.missed[4:])
-    change_the_rows(shop, story)
+    change_the_rows(shop, story, since)
     pass_time(story.absence)
     if not is_reference:
         if "purge" in story.meanwhile:
@@ -142,18 +147,19 @@ def change_the_service(shop, story):
             shop.stop_all()
 
 
-def change_the_rows(shop, story):
+def change_the_rows(shop, story, since):
     operations = OutboxOperations(shop.store)
     if "resend" in story.meanwhile:
-        operations.resend(since=operations.database_time() - _MINUTE / 2, allow_repeats=True)
+        operations.resend(since=since, allow_repeats=True)
         shop.send_all([])
     if "equal times" in story.meanwhile:
         now = operations.database_time()
-        is_recent = outbox_message.c.sent_at > now - _MINUTE / 2
+        is_recent = outbox_message.c.sent_at > since
         change(shop.engine, outbox_message, is_recent, sent_at=now)
     if "erase" in story.meanwhile:
         shop.send("z0")
-        shop.app().history.erase("order", "z", by="ann", reason="request", discard_unfinished=True)
+        with shop.app(roles="write") as app:
+            app.history.erase("order", "z", by="ann", reason="request", discard_unfinished=True)
 
 
 def forget(shop, story):
