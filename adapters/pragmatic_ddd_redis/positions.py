@@ -7,7 +7,7 @@ import attrs
 from pragmatic_ddd.application.events.positions import GroupPositions, Unread
 from pragmatic_ddd_redis.client import RedisConnections
 from pragmatic_ddd_redis.config import RedisConfig
-from pragmatic_ddd_redis.errors import CommandError
+from pragmatic_ddd_redis.errors import CommandError, is_access_denied
 from pragmatic_ddd_redis.lag import connected, group_state
 from pragmatic_ddd_redis.topology import streams_of
 
@@ -36,8 +36,8 @@ def _unread(connections: RedisConnections, stream: str, group: str) -> Unread:
     execute: Any = connections.execute  # each command has its own type of reply
     try:
         fields = execute("XINFO", "STREAM", stream)
-    except CommandError as error:  # EXISTS would need a further permission
-        if "no such key" not in str(error):
+    except CommandError as error:  # the lag needs neither the stream nor this permission
+        if "no such key" not in str(error) and not is_access_denied(error):
             raise
         return Unread()
     counts = dict(zip(fields[::2], fields[1::2], strict=True))
