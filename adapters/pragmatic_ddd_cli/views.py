@@ -79,7 +79,7 @@ def subscriber_json(status: SubscriberStatus) -> dict[str, object]:
             and messages in a broker are not counted.
         kept_in_outbox: For each event name that no process has served for an hour, the sent rows
             that its group has not received from the broker, and that the purge keeps. Only the
-            first 10,000 rows of that time are read.
+            first 1,000 rows of that time are read.
         has_worker: Whether a process has served it in the last 30 seconds, or holds a valid lease.
             A new subscription counts as served when it is registered.
         stalled: Whether its workers run, but have finished none of its due work for five minutes.

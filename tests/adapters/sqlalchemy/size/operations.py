@@ -110,6 +110,8 @@ SCANS = {
         "subscribers move",
     ],
     "The check of a read model's history": ["doctor"],
+    "The first purge that meets kept rows": ["purge"],
+    "The start of a worker after an hour or more": ["run"],
     "A claim of outbox rows": BLOCKED_OUTBOX_ROWS,
 }
 
