@@ -6,7 +6,7 @@ application does not need.
 
 Without ``--roles``, ``doctor`` checks all roles, because ``run`` ignores those in the code. A check
 that fails only for a role that the code lacks gives warnings instead of errors, since the worker
-may have its own accounts and settings.
+may have its own accounts and settings. The errors of ``consumer-lag`` remain errors.
 
 Apart from the check ``subscribers``, the cost grows only with unfinished rows. Each query may take
 ``outbox.store-timeout``.
@@ -469,12 +469,14 @@ def check_all_roles(
     the application lacks gives warnings.
     """
     results = ApplicationChecks(administration, ALL_ROLES, long_transaction, on_progress).run(skip)
-    failed = {result.check for result in results if result.status == "error"}
+    # These errors are facts about the group, whichever process and account consume for it.
+    certain = {"consumer-lag"}
+    failed = {result.check for result in results if result.status == "error"} - certain
     if not failed or administration.wiring.roles == set(ALL_ROLES):
         return results
     passed = set(CHECKS) - failed - {"broker"}  # skipping the broker would skip the topics
     own = ApplicationChecks(administration, None, long_transaction, None).run({*skip, *passed})
-    confirmed = {result.check for result in own if result.status == "error"}
+    confirmed = certain | {result.check for result in own if result.status == "error"}
     return [result if result.check in confirmed else _as_warnings(result) for result in results]
 
 

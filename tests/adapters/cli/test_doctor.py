@@ -19,6 +19,7 @@ from tests.adapters.redis.conftest import client, group, topic
 from tests.adapters.sqlalchemy.operations.test_outbox_operations import fail
 from tests.support import servers
 from tests.support.databases import EVERY_DATABASE, own_database
+from tests.support.shops.redis import a_client
 from tests.support.tcp_gate import TcpGate
 
 __all__ = ["cli", "client", "group", "module", "pytestmark", "store", "topic"]
@@ -160,3 +161,28 @@ def test_an_unreachable_database_is_one_line(cli):
 )
 def test_an_invalid_option_is_named(cli, store, option):
     cli(f"doctor {option}").assert_error(2, option.split()[0].lstrip("-"))
+
+
+@pytest.mark.service("redis")
+def test_expired_messages_are_an_error_although_the_code_lacks_the_role_consume(
+    cli, store, monkeypatch, topic, group
+):
+    engine = sa.create_engine(store.engine.url, poolclass=sa.NullPool)
+    arguments = {"broker": servers.redis_url(), "topic": topic, "group": group}
+    app = plain_app(engine, metadata=sa.MetaData(), roles="write", **arguments)
+    app.subscriber("packing", event_type=Paid)(lambda _: None)
+    monkeypatch.setitem(sys.modules, "expired", types.SimpleNamespace(app=app))
+    app.start(roles="write")
+    app.event_manager.publish_all([Paid(aggregate_id=1, cents=cents) for cents in (1, 2, 3)])
+    app.shutdown()
+    with a_client() as client:
+        client.xgroup_create(topic, group, "0")
+        client.xreadgroup(group, "worker", {topic: ">"}, count=1, noack=True)
+        client.xtrim(topic, maxlen=1, approximate=False)
+
+    result = cli("doctor --app expired:app")
+
+    assert "error    consumer-lag" in result.out
+    assert "has deleted 1 message" in result.out
+    assert result.code == 1
+    assert cli("doctor --skip consumer-lag --app expired:app").code == 0
