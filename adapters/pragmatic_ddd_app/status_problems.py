@@ -49,6 +49,7 @@ def find_problems(
     *,
     has_stranded_work: bool = False,
     destination: Problem | None = None,
+    of_other_groups: Sequence[SubscriberStatus] = (),
 ) -> list[StatusProblem]:
     """Return the problems. The outbox comes first, because everything else waits for it.
 
@@ -90,7 +91,7 @@ def find_problems(
         detail = f"{'needs' if count == 1 else 'need'} a replay or a skip."
         problems.append(StatusProblem("dead-letters", counted(count, "dead letter"), detail))
     problems += _of_subscribers(subscribers)
-    problems += _kept_rows(subscribers)
+    problems += _kept_rows([*subscribers, *of_other_groups])
     problems += _clock_set_back(subscribers)
     problems += _falling_behind(subscribers)
     if timers is not None and timers.oldest_overdue_age >= _MOMENT:
@@ -177,7 +178,7 @@ def _kept_rows(subscribers: Sequence[SubscriberStatus]) -> Iterator[StatusProble
             commands = [remove]
         yield StatusProblem(
             "kept-rows",
-            f"Subscriber {status.name}",
+            f"Subscriber {status.name} of group {status.group}",
             f"has not received at least {counted(sum(status.kept_in_outbox.values()), 'message')} "
             "from the broker. The outbox keeps them until its worker starts. If the subscription "
             "is retired, release them with "

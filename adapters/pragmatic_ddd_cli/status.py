@@ -29,6 +29,7 @@ import functools
 from collections.abc import Callable
 from typing import Annotated, TypeVar
 
+import sqlalchemy as sa
 import typer
 
 from pragmatic_ddd.application.outbox.destination.state import OutboxState
@@ -40,6 +41,7 @@ from pragmatic_ddd_cli import (
 )
 from pragmatic_ddd_cli.advice import with_target
 from pragmatic_ddd_cli.targets import (
+    Target,
     opened,
 )
 from pragmatic_ddd_cli.terminal import (
@@ -52,7 +54,10 @@ from pragmatic_ddd_cli.terminal import (
 )
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.errors import is_permission_error
+from pragmatic_ddd_sqlalchemy.operations.subscriber_status import SubscriberStatus
+from pragmatic_ddd_sqlalchemy.statements.table_access import has_tables
 from pragmatic_ddd_sqlalchemy.store.destination import DestinationRow
+from pragmatic_ddd_sqlalchemy.store.unreceived import Served, read_served
 
 T = TypeVar("T")
 
@@ -89,6 +94,10 @@ def status(
         if durable is not None and target.is_durable:
             tables = target.subscribers().tables
             target.require(*tables.of_subscribers, tables.timers)  # durable_saga may need no grant
+        of_other_groups = None
+        if durable is not None and group is None:
+            read_others = functools.partial(_of_absent_groups, target)
+            of_other_groups = _if_permitted("other groups", read_others, is_required=False)
         other_destination = None
         if target.app is not None:
             other_destination = target.app.internals.compare_destination()
@@ -99,7 +108,12 @@ def status(
         raise CommandError(f"found no durable subscriber in group {group!r}")
     is_stranded = any(mismatch.is_stranded for mismatch in mismatches or ())
     problems = find_problems(
-        report, durable or (), backlog, has_stranded_work=is_stranded, destination=other_destination
+        report,
+        durable or (),
+        backlog,
+        has_stranded_work=is_stranded,
+        destination=other_destination,
+        of_other_groups=of_other_groups or (),
     )
     if as_json:
         items = None if durable is None else list(map(views.subscriber_json, durable))
@@ -133,6 +147,22 @@ def status(
         views.print_mismatches(mismatches or (), app)
         views.print_problems(problems, app)
     return FAILURE if check and any(problem.fails_check for problem in problems) else SUCCESS
+
+
+def _of_absent_groups(target: Target) -> list[SubscriberStatus]:
+    """Return the subscribers of the other groups for which the outbox may keep rows."""
+    own = target.subscribers()
+    if own.group is None:  # all groups are listed already
+        return []
+    served: list[Served] = []
+
+    def read(connection: sa.Connection) -> None:
+        if has_tables(own.tables.of_subscribers, connection):
+            served.extend(read_served(connection, own.tables))
+
+    target.operations.store.inspect(read)
+    groups = sorted({row.group for row in served if row.is_absent} - {own.group})
+    return [found for group in groups for found in target.subscribers(group).status(limit=1)]
 
 
 def _destination(store: SqlAlchemyOutboxStore) -> str | None:

@@ -9,9 +9,12 @@ import sqlalchemy as sa
 from pragmatic_ddd.application.diagnosis import Problem, counted, warning
 from pragmatic_ddd.ports.outbox_message import OutboxStatus
 from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
+from pragmatic_ddd_sqlalchemy.durable.tables import standalone_tables
+from pragmatic_ddd_sqlalchemy.errors import is_denied
 from pragmatic_ddd_sqlalchemy.operations.filters import FilterSql, MessageFilter
 from pragmatic_ddd_sqlalchemy.operations.status import database_time
 from pragmatic_ddd_sqlalchemy.rows import CLAIMED_COLUMNS, Row
+from pragmatic_ddd_sqlalchemy.statements.table_access import has_tables
 
 _DUE = MessageFilter(statuses=[OutboxStatus.PENDING, OutboxStatus.PROCESSING])
 _FAILED = MessageFilter(statuses=[OutboxStatus.FAILED])
@@ -60,12 +63,40 @@ def unclaimed_rows(
 
 
 def unpurged_rows(table: sa.Table, age: dt.timedelta, connection: sa.Connection) -> Iterator[str]:
-    """Describe the oldest SENT row if it is older than ``age``."""
+    """Describe the oldest SENT row if it is older than ``age``, and the purge does not keep it."""
     cutoff = database_time(connection, table) - age
     expired = MessageFilter(statuses=[OutboxStatus.SENT], sent_until=cutoff)
     query = FilterSql(table, connection.dialect).select(expired, table.c.message_id)
-    for message_id in connection.scalars(query.order_by(table.c.sent_at).limit(1)).all():
+    query = query.order_by(table.c.sent_at).limit(1)
+    message_id = connection.scalar(query)
+    if message_id is not None and (ids := _purgeable_ids(table, cutoff, connection)) is not None:
+        message_id = connection.scalar(query.where(table.c.id.in_(ids))) if ids else None
+    if message_id is not None:
         yield f"SENT rows older than outbox.retention have not been purged, such as {message_id}"
+
+
+def _purgeable_ids(
+    table: sa.Table, cutoff: dt.datetime, connection: sa.Connection
+) -> list[int] | None:
+    """Return the oldest rows that no absent subscriber needs, or ``None`` if none is absent."""
+    from pragmatic_ddd_sqlalchemy.store import unreceived  # only old rows need it
+
+    tables = standalone_tables(table.schema)
+    try:
+        with connection.begin_nested():
+            if not has_tables([tables.subscriptions, tables.deliveries], connection):
+                return None
+            served = unreceived.read_served(connection, tables)
+            if not (windows := unreceived.absent_windows(connection, table, tables, served)):
+                return None
+            rows = unreceived.read_sent(
+                connection, table, tables, windows, after=None, until=cutoff, limit=_RECENT_ROWS
+            )
+    except sa.exc.DBAPIError as error:
+        if not is_denied(error):
+            raise
+        return None  # this user's purge keeps nothing either
+    return [row.id for row in rows if not row.is_unreceived]
 
 
 def retry_problems(

@@ -1,17 +1,22 @@
 """The purge of an outbox whose rows an absent subscriber has not received. It needs no broker."""
 
 import json
+import sys
+import types
 
 import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.background.deferral import Deferral
+from pragmatic_ddd.application.outbox import OutboxRelayConfig
 from pragmatic_ddd.ports.consumer import ReceivedEvent
 from pragmatic_ddd.ports.deliveries import Registration
 from pragmatic_ddd.ports.outbox_claim import STORED_RECEIPT
+from pragmatic_ddd_app import Application, Router
 from pragmatic_ddd_cli import main
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_archive_table
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
+from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS, DatabaseChecks
 from pragmatic_ddd_sqlalchemy.store import kept_rows
 from pragmatic_ddd_sqlalchemy.tables import outbox_message
 from tests.adapters.app.runtime.absence.shop import DAY, WEEK, age_tables
@@ -182,6 +187,43 @@ def test_status_counts_kept_rows_and_its_command_releases_them(outbox, database,
     report = json.loads(capsys.readouterr().out)
     assert report["subscribers"][0]["kept_in_outbox"] == {Step.event_type: 2}
     (problem,) = [each for each in report["problems"] if each["code"] == "kept-rows"]
+    assert not problem["fails_check"]
+    command = problem["problem"].split("`")[1].split()[1:]
+    assert main([*command, "--yes", *target]) == 0
+    assert outbox.purge() == 2
+
+
+@on_every_database
+def test_doctor_does_not_take_kept_rows_for_a_missing_relay(outbox, database):
+    outbox.send("s1 s2 e3")
+    age_tables(database, WEEK + DAY)
+
+    def findings():
+        checks = DatabaseChecks(outbox.store, config=OutboxRelayConfig(retention=WEEK))
+        return checks.run(skip=set(CHECKS) - {"relay"})[CHECKS.index("relay")].findings
+
+    (finding,) = findings()
+    assert "have not been purged, such as e3" in finding.problem
+    assert outbox.purge() == 1
+    assert not findings()
+
+
+def test_status_of_an_application_names_the_kept_rows_of_another_group(
+    outbox, engine, capsys, monkeypatch
+):
+    outbox.send("s1 s2")
+    age_tables(engine, WEEK + DAY)
+    router = Router()
+    router.subscriber("ledger", event_type=Step)(lambda _: None)
+    app = Application.service("successor", engine, metadata=sa.MetaData(), routers=[router])
+    monkeypatch.setitem(sys.modules, "successor", types.SimpleNamespace(app=app))
+    target = ["--app", "successor:app"]
+
+    main(["status", "--json", *target])
+
+    report = json.loads(capsys.readouterr().out)
+    (problem,) = [each for each in report["problems"] if each["code"] == "kept-rows"]
+    assert "ledger of group shop has not received at least 2 messages" in problem["problem"]
     assert not problem["fails_check"]
     command = problem["problem"].split("`")[1].split()[1:]
     assert main([*command, "--yes", *target]) == 0
