@@ -13,7 +13,7 @@ from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.tables import outbox_message
 from tests.support import servers
 from tests.support.databases import age_rows
-from tests.support.durable.service import PATIENCE, TABLES, Echo, Step, publish, rows
+from tests.support.durable.service import PATIENCE, TABLES, Echo, Step, change, publish, rows
 from tests.support.shops.redis import a_client, forget, unique
 from tests.support.waiting import eventually
 
@@ -111,6 +111,12 @@ class Shop:
         app.start(**options)
         self.drain(app)
         app.shutdown()
+
+    def heartbeat(self, subscriber):
+        """Act as a live worker of that subscriber, whose consumer is behind."""
+        table = TABLES.subscriptions
+        now = dt.datetime.now(dt.UTC)
+        change(self.engine, table, table.c.subscriber == subscriber, served_at=now)
 
     def drain(self, app):
         eventually(self.is_read)

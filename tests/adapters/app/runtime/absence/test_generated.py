@@ -31,6 +31,7 @@ _MEANWHILE = (
     "purge",
     "equal times",
     "some subscribers",
+    "lagging subscriber",
     "add subscriber",
     "remove subscriber",
     "second group",
@@ -61,12 +62,15 @@ def a_story(seed):
     choose = random.Random(seed)
     numbers = itertools.count()
 
-    def events(count):
-        kinds = choose.choices([Step, Echo, Invoice], k=count)
+    def events(count, kinds=(Step, Echo, Invoice)):
+        kinds = choose.choices(kinds, k=count)
         return [(kind, f"{choose.choice('abc')}{next(numbers)}") for kind in kinds]
 
-    def every_kind():
-        return [(kind, f"a{next(numbers)}") for kind in (Step, Echo, Invoice)]
+    def one_of_each(kinds):
+        return [(kind, f"a{next(numbers)}") for kind in kinds]
+
+    # The other names, and perhaps their subscribers, have no delivery before the absence.
+    known = choose.sample([Step, Echo, Invoice], k=choose.randint(1, 3))
 
     outbox_retention = choose.choice([DAY, WEEK])
     retention = choose.choice([outbox_retention, 2 * WEEK])
@@ -81,10 +85,11 @@ def a_story(seed):
         outbox_retention=outbox_retention,
         retention=retention,
         history=[
-            (events(3) + every_kind(), choose.choice(gaps)) for _ in range(choose.randint(0, 2))
+            (events(3, known) + one_of_each(known), choose.choice(gaps))
+            for _ in range(choose.randint(0, 2))
         ]
-        + [(every_kind(), _MINUTE)],
-        backlog=events(choose.choice([0, 4])),
+        + [(one_of_each(known), _MINUTE)],
+        backlog=events(choose.choice([0, 4, 8])),
         lag=choose.choice([_MINUTE, 29 * _MINUTE, 31 * _MINUTE, 5 * HOUR]),
         missed=events(8),
         absence=choose.choice([HOUR + _MINUTE, 6 * WEEK, *absences]),
@@ -125,6 +130,10 @@ def play(shop, story, *, is_reference):
             shop.purge_outbox(story.outbox_retention, batch_size=3)
         forget(shop, story)
     shop.send_all(story.later[:2])
+    if "lagging subscriber" in story.meanwhile:
+        shop.heartbeat("ledger")
+        shop.app(roles="consume").start(subscribers=["invoices"])
+        shop.stop_all()
     workers = start(shop, story.start)
     shop.purge_deliveries(workers[0])
     shop.send_all(story.later[2:])

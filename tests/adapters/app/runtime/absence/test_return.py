@@ -1,8 +1,10 @@
 """What a worker takes from the outbox at its start, and what it must leave alone."""
 
+import datetime as dt
 from unittest import mock
 
 import pytest
+import sqlalchemy as sa
 
 from pragmatic_ddd_app.runtime import missed_events
 from pragmatic_ddd_sqlalchemy.tables import outbox_message
@@ -66,6 +68,96 @@ def test_the_backlog_at_the_stop_is_not_overtaken(stopped):
     stopped.work()
 
     assert stopped.handled["ledger"] == ["a1", "a2", "a3"]
+
+
+def test_a_name_that_was_never_handled_keeps_its_place_in_the_backlog(stopped):
+    stopped.send_all([(Echo, "a2"), (Invoice, "i1")])
+    stopped.pass_time(HOUR / 60)
+    with stopped.app({"durable.receive": False}, roles="consume"):
+        stopped.send("a3")
+    stopped.pass_time(DAY)
+    stopped.expire()
+
+    stopped.work()
+
+    assert stopped.handled == {"ledger": ["a1", "a2", "a3"], "invoices": ["i1"]}
+
+
+def test_a_returning_worker_keeps_the_order_of_a_live_subscribers_backlog(stopped):
+    stopped.pass_time(2 * HOUR)
+    stopped.send("a2")
+    stopped.work(subscribers=["ledger"])
+    stopped.send_all([(Echo, "a3"), (Step, "a4")])
+    stopped.heartbeat("ledger")
+    stopped.expire(keep=lambda unread: unread)
+
+    stopped.work(subscribers=["invoices"])
+    stopped.work(subscribers=["ledger"])
+
+    assert stopped.handled["ledger"] == ["a1", "a2", "a3", "a4"]
+
+
+@pytest.mark.parametrize("kind", [Step, Echo])
+def test_the_backlog_of_a_partition_that_was_behind_is_not_overtaken(stopped, kind):
+    stopped.send("b2", kind)
+    stopped.skip_backlog()  # the database cannot tell this from a partition that is behind
+    stopped.send("a3")
+    stopped.work()
+    stopped.send("b4")
+    stopped.pass_time(DAY)
+    stopped.expire()
+
+    stopped.work()
+
+    assert stopped.handled["ledger"] == ["a1", "a3", "b2", "b4"]
+
+
+def test_a_backlog_from_before_the_first_delivery_is_not_overtaken(shop):
+    shop.send("a1")
+    shop.work()
+    shop.send("a2")
+    shop.pass_time(HOUR)
+    now = dt.datetime.now(dt.UTC)
+    change(shop.engine, TABLES.deliveries, sa.true(), created_at=now, status_at=now)
+    shop.heartbeat("ledger")
+    shop.send("a3")
+    shop.pass_time(DAY)
+    shop.expire(keep=lambda unread: unread)
+
+    shop.work()
+
+    assert shop.handled["ledger"] == ["a1", "a2", "a3"]
+
+
+def test_a_replayed_dead_letter_does_not_bring_back_later_events(stopped):
+    stopped.send("b2")
+    stopped.work()
+    stopped.pass_time(10 * DAY)
+    with stopped.engine.begin() as connection:  # b2 is purged, and a1 has just been replayed
+        connection.execute(TABLES.deliveries.delete().where(TABLES.deliveries.c.id == 2))
+    change(stopped.engine, TABLES.deliveries, sa.true(), status_at=dt.datetime.now(dt.UTC))
+    stopped.heartbeat("ledger")
+    stopped.pass_time(DAY)
+    stopped.expire()
+
+    stopped.work()
+
+    assert stopped.handled["ledger"] == ["a1", "b2"]
+
+
+def test_an_event_from_before_its_subscription_does_not_follow_a_later_one(shop):
+    shop.subscribers["ledger"] = [Step]
+    shop.send("a1")
+    shop.work()
+    shop.send_all([(Echo, "a2"), (Step, "a3")])
+    shop.work()
+    shop.pass_time(DAY)
+    shop.expire()
+    shop.subscribers["ledger"] = [Step, Echo]
+
+    shop.work()
+
+    assert shop.handled["ledger"] == ["a1", "a3"]
 
 
 def test_an_event_whose_delivery_was_purged_is_not_copied(stopped):
