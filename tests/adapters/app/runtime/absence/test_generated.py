@@ -132,12 +132,14 @@ def play(shop, story, *, is_reference):
     shop.send_all(story.later[:2])
     if "lagging subscriber" in story.meanwhile:
         shop.heartbeat("ledger")
-        shop.app(roles="consume").start(subscribers=["invoices"])
+        nightly = shop.app(roles="consume")
+        nightly.start(subscribers=["invoices"])
+        eventually(lambda: shop.is_read() or is_refusing(nightly))
         shop.stop_all()
     workers = start(shop, story.start)
     shop.purge_deliveries(workers[0])
     shop.send_all(story.later[2:])
-    eventually(lambda: shop.is_read() or is_refusing(workers[0]))
+    eventually(lambda: shop.is_read() or any(map(is_refusing, workers)))
     has_refused = not shop.is_read()
     if not has_refused:
         shop.drain(workers[0])
@@ -204,6 +206,7 @@ def start_until_second_batch(shop):
         contextlib.suppress(OutboxStoreError),
     ):
         shop.app(roles="consume").start()
+    shop.stop_all()  # with little to copy, it has started, and would keep the streams
 
 
 def is_refusing(worker):
