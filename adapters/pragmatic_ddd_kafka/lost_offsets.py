@@ -36,11 +36,13 @@ class OffsetCheck:
             partitions = _partitions(client, topic)
             if not partitions or _has_offset(client, partitions):
                 return
+            # First, because the search for a topic without deliveries reads all old ones.
+            if not (starts := _first_offsets(client, partitions)):
+                return
             if (since := self.covered_since(topic)) is None:
                 return
             since = since.astimezone(dt.UTC).replace(microsecond=0)
-            starts = _first_offsets(client, partitions)
-            if starts and _has_older_record(client, topic, starts, since):
+            if _has_older_record(client, topic, starts, since):
                 raise self._error(topic, since)
         except KafkaException as error:
             reason = f"cannot read the group's offsets in {topic}: {error.args[0].str()}"

@@ -2,9 +2,11 @@
 
 import attrs
 
+from pragmatic_ddd.application.consumer.lost_position import CoveredSince, LostPositionError
 from pragmatic_ddd.application.events.positions import GroupPositions, QueuePosition, Unread
 from pragmatic_ddd_kafka.client import OAuthCallback
 from pragmatic_ddd_kafka.config import KafkaConfig
+from pragmatic_ddd_kafka.lost_offsets import OffsetCheck
 from pragmatic_ddd_kafka.topic_reader import open_reader
 
 
@@ -36,3 +38,21 @@ class KafkaPositions(GroupPositions):
             # A group that has read everything stays in front of the last transaction's marker.
             may_be_markers=all(partition.expired <= 1 for partition in partitions),
         )
+
+    def lost(self, topic: str, covered_since: CoveredSince) -> list[LostPositionError]:
+        """Return the errors with which durable subscribers would wait."""
+        group = self.config.consumer_group
+        if group is None or self.config.auto_offset_reset != "earliest":
+            return []
+        check = OffsetCheck(
+            group=group,
+            bootstrap_servers=self.config.bootstrap_servers,
+            covered_since=covered_since,
+        )
+        with open_reader(self.config, group, topic, self.oauth_callback) as reader:
+            try:
+                if reader.partitions():  # also polls, which an OAuth login needs
+                    check.verify(reader.client, topic)
+            except LostPositionError as error:
+                return [error]
+        return []

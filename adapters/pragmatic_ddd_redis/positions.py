@@ -4,11 +4,13 @@ from typing import Any
 
 import attrs
 
+from pragmatic_ddd.application.consumer.lost_position import CoveredSince, LostPositionError
 from pragmatic_ddd.application.events.positions import GroupPositions, Unread
 from pragmatic_ddd_redis.client import RedisConnections
-from pragmatic_ddd_redis.config import RedisConfig
+from pragmatic_ddd_redis.config import NEWEST, RedisConfig
 from pragmatic_ddd_redis.errors import CommandError, is_access_denied
 from pragmatic_ddd_redis.lag import connected, group_state
+from pragmatic_ddd_redis.lost_group import GroupCheck
 from pragmatic_ddd_redis.topology import streams_of
 
 
@@ -30,6 +32,27 @@ class RedisPositions(GroupPositions):
             is_kept=all(stream.is_kept for stream in streams),
             expired=sum(stream.expired for stream in streams),
         )
+
+    def lost(self, topic: str, covered_since: CoveredSince) -> list[LostPositionError]:
+        """Return the errors with which durable subscribers would wait."""
+        group = self.config.consumer_group
+        if group is None or self.config.new_group_starts_at == NEWEST:
+            return []
+        errors = []
+        with connected(self.config) as connections:
+            for stream in streams_of(topic, self.config.partitions):
+                check = GroupCheck(
+                    connections=connections,
+                    topic=topic,
+                    stream=stream,
+                    group=group,
+                    covered_since=covered_since,
+                )
+                try:
+                    check.verify()
+                except LostPositionError as error:
+                    errors.append(error)
+        return errors
 
 
 def _unread(connections: RedisConnections, stream: str, group: str) -> Unread:

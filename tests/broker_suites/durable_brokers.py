@@ -55,6 +55,7 @@ class Service:
         settings=None,
         events=(Counted,),
         sagas=(),
+        **options,
     ) -> Application[sa.Engine]:
         over, metadata = broker(self.over), sa.MetaData()
         delay = _DELAYS.get(self.over, {f"{self.over.replace('_', '-')}.delay": "10s"})
@@ -68,6 +69,7 @@ class Service:
             topic=self.name,
             group=f"{self.name}-group",
             durable=durable,
+            **options,
             settings={
                 **over.settings,
                 **over.one_attempt,

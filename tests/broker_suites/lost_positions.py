@@ -1,9 +1,12 @@
 """Tests of lost positions and deleted messages, which Kafka and Redis inherit."""
 
 import datetime as dt
+import json
 import logging
 import re
 import shlex
+import sys
+import types
 from abc import ABC, abstractmethod
 from pathlib import Path
 from typing import Any
@@ -13,11 +16,12 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.diagnosis import Finding
-from pragmatic_ddd.application.events.positions import broker_keeps_unread
+from pragmatic_ddd.application.events.positions import intact_topics
 from pragmatic_ddd.application.events.wire_format import direct_message
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports import OutboxMessage
 from pragmatic_ddd_app import Application
+from pragmatic_ddd_cli import main
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from tests.broker_suites.durable_brokers import Counted, Service
@@ -43,9 +47,11 @@ class Worker:
     def group(self) -> str:
         return f"{self.service.name}-group"
 
-    def application(self, *, durable: bool = True) -> Application[sa.Engine]:
+    def application(self, *, durable: bool = True, **options: str) -> Application[sa.Engine]:
         one_stream = {"redis.partitions": 1} if self.service.over == "redis" else {}
-        app = self.service.application(durable=durable, settings=one_stream | self.settings)
+        app = self.service.application(
+            durable=durable, settings=one_stream | self.settings, **options
+        )
         app.subscriber("journal", event_type=Counted)(
             lambda event: self.handled.append(event.number)
         )
@@ -166,6 +172,27 @@ class LostPositionTests(ABC):
         (record,) = [record for record in caplog.records if _WAITING in record.getMessage()]
         assert record.levelno == logging.ERROR
 
+    def test_doctor_reports_a_lost_position_with_the_command_that_sets_it(
+        self, tmp_path, monkeypatch, capsys
+    ) -> None:
+        worker = self.worker_without_position(tmp_path)
+        module = types.SimpleNamespace(app=lambda: worker.application(roles="write"))
+        monkeypatch.setitem(sys.modules, "waiting", module)
+
+        def findings():
+            main(["doctor", "--json", "--app", "waiting:app"])
+            found = json.loads(capsys.readouterr().out)["findings"]
+            return [finding for finding in found if _WAITING in finding["problem"]]
+
+        (finding,) = findings()
+        assert (finding["check"], finding["severity"]) == ("consumer-lag", "error")
+        assert self.is_absent(worker)
+        with monkeypatch.context() as patch:
+            patch.setattr(worker, "settings", self.start_at_the_end)
+            assert findings() == []
+        self.run(shlex.split(finding["problem"].split("`")[1]))
+        assert findings() == []
+
     def test_a_database_outage_does_not_end_the_wait(self, tmp_path, monkeypatch) -> None:
         worker = self.worker_without_position(tmp_path)
         covered_since = SqlAlchemyDeliveryStore.covered_since
@@ -192,6 +219,20 @@ class LostPositionTests(ABC):
         with worker.application():
             worker.wait_for(2)
 
+    def test_an_empty_topic_does_not_search_the_deliveries(self, tmp_path, monkeypatch) -> None:
+        worker = self.worker_that_has_read(tmp_path, 10)
+        self.delete_messages(worker, 1)
+        self.forget_position(worker)
+        searches = []
+        monkeypatch.setattr(
+            SqlAlchemyDeliveryStore, "covered_since", lambda *_, **__: searches.append(1)
+        )
+
+        with worker.application() as app:
+            eventually(lambda: app.health().is_ready, seconds=_PATIENCE_SECONDS)
+
+        assert searches == []
+
     def test_non_durable_subscribers_read_everything_again(self, tmp_path) -> None:
         worker = self.worker_without_position(tmp_path)
 
@@ -215,21 +256,21 @@ class LostPositionTests(ABC):
         app.start(roles="write")
         manager = app.event_manager
         app.shutdown()
-        assert broker_keeps_unread(manager, worker.topic)
-        assert not broker_keeps_unread(manager, f"{worker.topic}-missing")
+        assert intact_topics(manager, [worker.topic])
+        assert not intact_topics(manager, [f"{worker.topic}-missing"])
 
         self.delete_messages(worker, 1)
         assert lag_findings(app) == []
         # After any trim, Redis is not trusted.
-        assert broker_keeps_unread(manager, worker.topic) == (self.over == "kafka")
+        assert bool(intact_topics(manager, [worker.topic])) == (self.over == "kafka")
 
         for count, lost in ((2, "1 message "), (3, "2 messages ")):
             self.delete_messages(worker, count)
             (finding,) = lag_findings(app)
             assert (finding.check, finding.severity) == ("consumer-lag", "error")
             assert lost in finding.problem
-        assert not broker_keeps_unread(manager, worker.topic)
+        assert not intact_topics(manager, [worker.topic])
         assert lag_findings(app, skip=["consumer-lag"]) == []
 
         self.forget_position(worker)
-        assert not broker_keeps_unread(manager, worker.topic)
+        assert not intact_topics(manager, [worker.topic])

@@ -65,6 +65,7 @@ from pragmatic_ddd_app.doctor.subscriber_checks import (
     delay_problems,
     expiry_problems,
     inbox_problems,
+    lost_position_problems,
     measure_lag,
 )
 from pragmatic_ddd_app.handlers.durable import DurableHandlers
@@ -79,6 +80,8 @@ from pragmatic_ddd_app.wiring.unknown_settings import KeyRecorder, unknown_setti
 from pragmatic_ddd_local import LocalEventManagerConfig
 from pragmatic_ddd_orjson import OrjsonEventSerializer
 from pragmatic_ddd_sqlalchemy.connections.limits import limits_of
+from pragmatic_ddd_sqlalchemy.deliveries.progress import Progress
+from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import SubscriptionRows
 from pragmatic_ddd_sqlalchemy.operations.doctor import delivery_checks, row_checks, timer_checks
 from pragmatic_ddd_sqlalchemy.operations.doctor.checks import (
     CHECKS,
@@ -370,6 +373,7 @@ class ApplicationChecks:
             if (positions := positions_of(manager)) is not None:
                 foreign = foreign_topics(self.messaging, self.subscriptions)
                 problems += expiry_problems(positions, group, topics, foreign)
+                problems += lost_position_problems(positions, topics, self._covered_since)
         except Exception as error:  # a custom event manager may raise anything
             if any(finding.check == "topics" for finding in self._broker_findings or ()):
                 raise CheckSkippedError("cannot read the lag: see topics") from error
@@ -379,6 +383,22 @@ class ApplicationChecks:
         if not (self._lag or problems):
             raise CheckSkippedError(f"the broker does not report it for group {group}")
         return problems
+
+    def _covered_since(self, topic: str) -> dt.datetime | None:
+        """Compute what a worker would, without starting one; see ``Progress.covered_since``."""
+        durable = self.subscriptions.durable
+        if durable is None or durable.group is None:
+            return None
+        tables = durable.tables
+        subscriptions = SubscriptionRows(tables.subscriptions, durable.group)
+        retention = durable.config.retention
+
+        def read(connection: sa.Connection) -> Iterator[dt.datetime | None]:
+            if has_tables(tables.of_subscribers, connection):  # ``schema`` reports the others
+                group = subscriptions.read(connection)
+                yield Progress(tables.deliveries).covered_since(connection, group, topic, retention)
+
+        return next(iter(self.database.read(read)), None)
 
     def _cdc(self) -> Iterator[Problem]:
         store = self.database.store

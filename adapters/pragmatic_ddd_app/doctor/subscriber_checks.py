@@ -3,11 +3,13 @@
 import functools
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
+from typing import Protocol, runtime_checkable
 
 import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.capabilities import ILimitsDelays
+from pragmatic_ddd.application.consumer.lost_position import CoveredSince, LostPositionError
 from pragmatic_ddd.application.diagnosis import Problem, Severity, counted, warning
 from pragmatic_ddd.application.events.delays import DelayLimitation
 from pragmatic_ddd.application.events.positions import GroupPositions
@@ -35,6 +37,17 @@ _RECOVER = (
     "for an hour; ask the publishers to resend any others, and to keep messages for longer. See "
     '"Unread messages have expired" in docs/limits/brokers.md'
 )
+_SET_POSITION = (
+    "run one of these commands, because the consumer waits until then. If a worker has been "
+    "waiting, use the command in its first error, whose time can be earlier"
+)
+
+
+@runtime_checkable
+class _IFindsLostPositions(Protocol):
+    """The positions of a broker that can forget a group: Kafka or Redis."""
+
+    def lost(self, topic: str, covered_since: CoveredSince) -> list[LostPositionError]: ...
 
 
 @attrs.frozen(kw_only=True)
@@ -109,6 +122,16 @@ def expiry_problems(
             yield warning(f"{problem}, unless its producer uses transactions", _RECOVER)
         else:
             yield Problem(problem, _RECOVER, Severity.ERROR)
+
+
+def lost_position_problems(
+    positions: GroupPositions, topics: Collection[str], covered_since: CoveredSince
+) -> Iterator[Problem]:
+    """Find the topics in which a consumer waits until an operator sets the group's position."""
+    if isinstance(positions, _IFindsLostPositions):
+        for topic in topics:
+            for error in positions.lost(topic, covered_since):
+                yield Problem(str(error), _SET_POSITION)
 
 
 def measure_lag(

@@ -7,6 +7,8 @@ be repeating old events.
 """
 
 import datetime as dt
+import math
+import time
 from typing import Any
 
 import attrs
@@ -23,6 +25,8 @@ from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql
 
 # More than one, because the last may be a replayed dead letter that arrived long before.
 _SAMPLED_DELIVERIES = 10
+# A consumer that waits for its position asks every few seconds, so after this long, none waits.
+_WAIT_SECONDS = 300.0
 _BLANK = dict.fromkeys(("payload", "headers", "last_error", "traceback", "saga_key"))
 
 
@@ -33,12 +37,17 @@ class Progress:
     deliveries: sa.Table
     # Spares each purge the skipped deliveries that an earlier one has blanked.
     _blank_until: dt.datetime | None = attrs.field(default=None, init=False)
+    # Events that are handled during a wait are not progress in the topic that waits.
+    _wait_started_at: dt.datetime | None = attrs.field(default=None, init=False)
+    _asked_at: float = attrs.field(default=-math.inf, init=False)
 
     def purgeable(
         self, connection: sa.Connection, group: Group, retention: dt.timedelta, limit: int
     ) -> list[DeliveryId]:
         """Return finished deliveries that their subscribers have left behind, without a lock."""
         rows: list[DeliveryId] = []
+        if self._waiting_since() is not None:
+            return rows
         for subscriber in group.subscribers:
             done = self._finished(group, subscriber, DeliveryStatus.DONE, group.now - retention / 2)
             if (arrived_at := self._last_arrival(connection, done)) is None:
@@ -81,17 +90,25 @@ class Progress:
         """Return the time from which the group recognizes a topic's messages, if it has read it.
 
         The purge stays a quarter of the retention before that time. A topic whose deliveries are
-        all recent counts as new, because the group may still be reading its history.
+        all recent counts as new, because the group may still be reading its history. While a
+        consumer keeps asking, that time and this process's purge stand still.
         """
-        settled_at = group.now - retention / 2
+        now = self._waiting_since() or group.now
+        settled_at = now - retention / 2
         times = []
         for subscriber in group.subscribers:
             done = self._finished(group, subscriber, DeliveryStatus.DONE, settled_at)
             of_topic = done.where(self.deliveries.c.topic == topic).limit(1)
             if connection.scalar(of_topic) is not None:
                 times.append(self._last_arrival(connection, done))
-        latest = max(filter(None, times), default=None)
-        return None if latest is None else latest - retention / 4
+        if (latest := max(filter(None, times), default=None)) is None:
+            return None
+        self._wait_started_at = now
+        self._asked_at = time.monotonic()
+        return latest - retention / 4
+
+    def _waiting_since(self) -> dt.datetime | None:
+        return self._wait_started_at if time.monotonic() - self._asked_at < _WAIT_SECONDS else None
 
     def _last_arrival(
         self, connection: sa.Connection, done: "sa.Select[Any]"

@@ -23,8 +23,9 @@ class LostPositionError(SourceUnavailableError):
         super().__init__(
             f"group {group} has read {topic} before, but the broker has no position for it, and "
             f"its subscribers would handle events from before {since:%Y-%m-%d %H:%M:%S} UTC "
-            f"again. To continue from that time, run `{resume}`; choose an earlier time if the "
-            f"group had not read that far. To read everything again on purpose, run "
+            f"again. To continue from that time, run `{resume}`. That skips unread events if the "
+            f"group had not read that far, so choose an earlier time if it was far behind, or if "
+            f"an error from before a restart names one. To read everything again on purpose, run "
             f"`{read_again}`. The consumer then resumes without a restart"
         )
         self.topic = topic

@@ -2,10 +2,12 @@
 
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from typing import Self
 
 import attrs
+
+from pragmatic_ddd.application.consumer.lost_position import CoveredSince, LostPositionError
 
 _logger = logging.getLogger(__name__)
 
@@ -63,6 +65,10 @@ class GroupPositions(ABC):
             InfrastructureError: The broker is unreachable or denies access.
         """
 
+    def lost(self, topic: str, covered_since: CoveredSince) -> list[LostPositionError]:  # noqa: ARG002
+        """Return the errors with which durable subscribers would wait. It changes nothing."""
+        return []
+
 
 def positions_of(manager: object) -> GroupPositions | None:
     """Return the positions of an event manager's group, if it can read them."""
@@ -70,11 +76,16 @@ def positions_of(manager: object) -> GroupPositions | None:
     return internals if isinstance(internals, GroupPositions) else None
 
 
-def broker_keeps_unread(manager: object, topic: str) -> bool:
-    """Return whether the broker shows that it has everything after the group's position."""
-    try:
-        positions = positions_of(manager)
-        return positions is not None and positions.unread(topic).is_kept
-    except Exception as error:  # noqa: BLE001  # the caller must assume a loss, whatever the cause
-        _logger.info("cannot tell whether topic %s still has all unread messages: %s", topic, error)
-        return False
+def intact_topics(manager: object, topics: Iterable[str]) -> set[str]:
+    """Return the topics of which the broker shows that it has everything after the position."""
+    intact: set[str] = set()
+    if (positions := positions_of(manager)) is None:
+        return intact
+    for topic in topics:
+        try:
+            if positions.unread(topic).is_kept:
+                intact.add(topic)
+        except Exception as error:  # noqa: BLE001  # the caller must assume a loss, whatever the cause
+            _logger.info("cannot tell whether topic %s has all unread messages: %s", topic, error)
+            break  # in an outage, each further topic would delay the start by a timeout
+    return intact

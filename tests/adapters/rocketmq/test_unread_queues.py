@@ -2,7 +2,7 @@
 
 import pytest
 
-from pragmatic_ddd.application.events.positions import broker_keeps_unread
+from pragmatic_ddd.application.events.positions import intact_topics
 from pragmatic_ddd.errors import PartitionUnavailableError
 from pragmatic_ddd_rocketmq.config import remoting_client
 from pragmatic_ddd_rocketmq.topology import java_hash_code, jump_consistent_hash
@@ -64,10 +64,10 @@ def test_unread_messages_are_known_to_be_kept_only_with_a_valid_position(topic):
     first, second = queues_of(remoting_client(a_config()), topic)[:2]
     first.append(b"{}", {})
     second.append(b"{}", {})
-    assert not broker_keeps_unread(manager, topic)
+    assert not intact_topics(manager, [topic])
 
     first.store_position(group, 0)
-    assert broker_keeps_unread(manager, topic)
+    assert intact_topics(manager, [topic])
 
     first.store_position(group, 5)  # the broker has lost the end of its log
-    assert not broker_keeps_unread(manager, topic)
+    assert not intact_topics(manager, [topic])

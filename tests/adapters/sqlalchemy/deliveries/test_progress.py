@@ -1,6 +1,7 @@
 """The purge of deliveries with a broker, and the time from which they cover a topic."""
 
 import datetime as dt
+import types
 
 import pytest
 
@@ -21,8 +22,10 @@ class History:
     def __init__(self, engine, transactions):
         self.engine = engine
         self.now = dt.datetime.now(dt.UTC)
-        progress = Progress(TABLES.deliveries)
-        self.store = SqlAlchemyDeliveryStore(transactions, TABLES, "shop", HOUR, progress=progress)
+        self.progress = Progress(TABLES.deliveries)
+        self.store = SqlAlchemyDeliveryStore(
+            transactions, TABLES, "shop", HOUR, progress=self.progress
+        )
         self.store.register([Registration(subscriber="ledger", event_type=Step.event_type)])
 
     def finish(self, *ages, status="DONE", topic="orders", **values):
@@ -81,3 +84,16 @@ def test_a_topic_is_covered_since_a_time_that_the_purge_has_not_reached(history)
     assert history.store.covered_since("orders", _RETENTION) == history.now - 22 * _DAY
     assert history.store.covered_since("new", _RETENTION) is None
     assert history.store.covered_since("unread", _RETENTION) is None
+
+
+def test_the_covered_time_and_the_purge_stand_still_while_a_consumer_waits(history, monkeypatch):
+    history.finish(20)
+    history.finish(1, topic="jobs")  # copied from the outbox at the start
+    first = history.store.covered_since("orders", _RETENTION)
+    later = types.SimpleNamespace(name="shop", subscribers=["ledger"], now=history.now + 5 * _DAY)
+
+    with history.engine.connect() as connection:
+        assert history.progress.covered_since(connection, later, "orders", _RETENTION) == first
+        assert history.progress.purgeable(connection, later, _RETENTION, 10) == []
+        monkeypatch.setattr("pragmatic_ddd_sqlalchemy.deliveries.progress._WAIT_SECONDS", 0)
+        assert len(history.progress.purgeable(connection, later, _RETENTION, 10)) == 1

@@ -8,7 +8,7 @@ from pragmatic_ddd.application.events.positions import (
     GroupPositions,
     QueuePosition,
     Unread,
-    broker_keeps_unread,
+    intact_topics,
 )
 from pragmatic_ddd.errors import InfrastructureError
 
@@ -36,4 +36,18 @@ def test_nothing_is_known_without_a_position_or_after_an_error():
 
     assert Unread.of([QueuePosition(None, range(9))]) == Unread.of([]) == Unread()
     for internals in (Unreachable(), object(), None):
-        assert not broker_keeps_unread(types.SimpleNamespace(internals=internals), "orders")
+        assert not intact_topics(types.SimpleNamespace(internals=internals), ["orders"])
+
+
+def test_a_broker_that_has_failed_is_not_asked_about_further_topics():
+    asked = []
+
+    class Failing(GroupPositions):
+        def unread(self, topic):
+            asked.append(topic)
+            if topic != "a":
+                raise InfrastructureError(topic)
+            return Unread(is_kept=True)
+
+    assert intact_topics(types.SimpleNamespace(internals=Failing()), ["a", "b", "c"]) == {"a"}
+    assert asked == ["a", "b"]

@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 import sqlalchemy as sa
 
-from pragmatic_ddd_app.runtime import missed_events
+from pragmatic_ddd.application.events.positions import positions_of
 from pragmatic_ddd_sqlalchemy.tables import outbox_message
 from tests.adapters.app.runtime.absence.shop import DAY, Invoice
 from tests.support.durable.service import HOUR, TABLES, Echo, Step, change, rows
@@ -49,9 +49,11 @@ def test_an_ordinary_start_does_not_ask_the_broker_despite_a_retired_subscriptio
     del stopped.subscribers["invoices"]
     stopped.pass_time(DAY)
     stopped.send("a2")
-    stopped.work()
+    with stopped.app(roles="consume") as worker:
+        stopped.drain(worker)
+        positions = positions_of(worker.event_manager)
 
-    with mock.patch.object(missed_events, "broker_keeps_unread") as ask:
+    with mock.patch.object(type(positions), "unread") as ask:
         stopped.work()
 
     ask.assert_not_called()
