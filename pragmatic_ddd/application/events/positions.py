@@ -7,8 +7,6 @@ from typing import Self
 
 import attrs
 
-from pragmatic_ddd.application.consumer.lost_position import CoveredSince, LostPositionError
-
 _logger = logging.getLogger(__name__)
 
 
@@ -64,10 +62,6 @@ class GroupPositions(ABC):
         Raises:
             InfrastructureError: The broker is unreachable or denies access.
         """
-
-    def lost(self, topic: str, covered_since: CoveredSince) -> list[LostPositionError]:  # noqa: ARG002
-        """Return the errors with which durable subscribers would wait. It changes nothing."""
-        return []
 
 
 def positions_of(manager: object) -> GroupPositions | None:
