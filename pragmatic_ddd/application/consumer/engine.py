@@ -129,7 +129,9 @@ class _SourceRunner(Generic[RawT]):
     handlers: list[threading.Thread] = attrs.field(factory=list, init=False)
     _failures_in_a_row: int = attrs.field(default=0, init=False)
     _lost_position: str | None = attrs.field(default=None, init=False)
-    _next_reports: dict[tuple[bool, bool, str | None], float] = attrs.field(factory=dict, init=False)
+    _next_reports: dict[tuple[bool, bool, str | None], float] = attrs.field(
+        factory=dict, init=False
+    )
 
     @property
     def _logger(self) -> logging.Logger:
