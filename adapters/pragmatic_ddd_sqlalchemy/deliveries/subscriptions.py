@@ -40,7 +40,7 @@ class SubscriptionRows:
     def __init__(self, table: sa.Table, group: str, clock: Clock = database_clock) -> None:
         self.last_read: Group | None = None
         self._clock = clock
-        self._clock_offset = time.time() - time.monotonic()
+        self._clock_offset = 0.0
         self._table = table
         self._group = group
         self._read = TableSql(table, _READ)
@@ -56,7 +56,7 @@ class SubscriptionRows:
         return group
 
     def estimated_now(self) -> dt.datetime:
-        """Extrapolate the database's time from the last ``read``, or return the local time."""
+        """Return the database's time, extrapolated from the last ``read``. It needs one."""
         return dt.datetime.fromtimestamp(self._clock_offset + time.monotonic(), dt.UTC)
 
     def register(

@@ -16,7 +16,6 @@ from pragmatic_ddd.ports.outbox_copy import CopyRequest
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_table
 from pragmatic_ddd_sqlalchemy.backends.postgresql.copy_statement import _oldest_id
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
-from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import SubscriptionRows
 from tests.adapters.sqlalchemy.backends.postgresql.test_single_statements import WAITING_FOR_LOCK
 from tests.support.durable.service import (
     GROUP,
@@ -196,24 +195,21 @@ def test_an_event_that_has_a_delivery_is_not_marked_as_sent(relay):
     assert relay.sent() == "b1"
 
 
-def test_an_event_that_may_be_stored_under_a_derived_id_is_left_to_a_claim(relay, database):
+@pytest.mark.parametrize("has_registered", [True, False])
+def test_an_event_that_may_be_stored_under_a_derived_id_is_left_to_a_claim(
+    relay, database, transactions, has_registered
+):
     old_id = derived_uuid7_text(dt.datetime.now(dt.UTC) - 2 * HOUR)
     relay.receive("x1", message_id=old_id)
     relay.receive("a1", message_id=old_id)
     with database.begin() as connection:  # as the purge would by now
         connection.execute(sa.delete(TABLES.deliveries).filter_by(message_id=old_id))
     relay.commit("a1", message_id=old_id)
+    if not has_registered:  # so it has not read the database's time either
+        relay.store = SqlAlchemyDeliveryStore(transactions, TABLES, GROUP, HOUR, outbox=OUTBOX)
 
     assert relay.copy().needs_claim
     assert relay.sent() == ""
-
-
-@pytest.mark.usefixtures("database")
-def test_a_store_estimates_the_present_before_it_has_read_the_databases_time():
-    """A copy compares the time with an event's id, also in a relay that registers no subscriber."""
-    estimate = SubscriptionRows(TABLES.subscriptions, "shop").estimated_now()
-
-    assert abs(estimate - dt.datetime.now(dt.UTC)) < HOUR
 
 
 @pytest.mark.usefixtures("database")
