@@ -60,7 +60,8 @@ _SUITES = {
 _PHASES = {"serverless": "not needs_server", "server": "needs_server"}
 # PyMySQL parses the system's CA bundle for every connection, which takes 30 ms of CPU time. The
 # test servers do not need it, but downloads may: the wheel's tests and some slow tests download.
-WITHOUT_CA_BUNDLE = {"SSL_CERT_FILE": os.devnull}
+# httpx would reject an empty file, but takes an empty name for none.
+WITHOUT_CA_BUNDLE = {"SSL_CERT_FILE": ""}
 _LOGS = ROOT / "build" / "tests"
 _POLL_SECONDS = 0.05
 

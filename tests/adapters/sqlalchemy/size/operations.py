@@ -112,6 +112,7 @@ SCANS = {
     "The check of a read model's history": ["doctor"],
     "The first purge that meets kept rows": ["purge"],
     "The start of a worker after an hour or more": ["run"],
+    "The check for a lost position": ["run"],
     "A claim of outbox rows": BLOCKED_OUTBOX_ROWS,
 }
 
