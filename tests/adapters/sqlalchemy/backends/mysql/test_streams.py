@@ -64,6 +64,8 @@ def url(tmp_path_factory):
 @pytest.fixture
 def session(url, request):
     driver = getattr(request, "param", "pymysql")
+    if driver == "mysqldb":
+        pytest.importorskip("MySQLdb", reason="only `make faults` compiles mysqlclient")
     engine = sa.create_engine(url.set(drivername=f"mysql+{driver}"), poolclass=sa.NullPool)
     SqlAlchemyOutboxStore(engine, OUTBOX)
     with orm.Session(engine) as session:
