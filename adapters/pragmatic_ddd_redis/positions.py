@@ -52,6 +52,9 @@ class RedisPositions(GroupPositions):
                     check.verify()
                 except LostPositionError as error:
                     errors.append(error)
+                except CommandError as error:  # an operator's account need not read the entries
+                    if not is_access_denied(error):
+                        raise
         return errors
 
 
