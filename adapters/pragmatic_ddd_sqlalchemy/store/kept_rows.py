@@ -88,7 +88,8 @@ class KeptRows:
             return 0
         outbox = self.transactions.table
         tables = standalone_tables(outbox.schema)
-        until = self.transactions.read(lambda each: database_time(each, outbox)) - older_than
+        now = self.transactions.read(lambda connection: database_time(connection, outbox))
+        until = now - older_than
 
         def read(connection: sa.Connection) -> list[SentRow]:
             return read_sent(
