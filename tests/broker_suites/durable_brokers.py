@@ -143,6 +143,12 @@ class DurableBrokerTests:
                 direct_message(event, manager.serializer) for event in (*events, unstorable)
             ]
             messages.insert(12, attrs.evolve(messages.pop(), aggregate_type="x" * 300))
+            # A group without a position reads the deliveries before it accepts its first message.
+            first = Counted(aggregate_id="before the outage", number=0)
+            manager.publish_stored(direct_message(first, manager.serializer))
+            wait_for(lambda: handled and tried, _PATIENCE_SECONDS, "the first event")
+            handled.clear()
+            tried.clear()
             rename("durable_delivery", "unavailable")
             for message in messages:
                 manager.publish_stored(message)
