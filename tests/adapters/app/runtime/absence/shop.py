@@ -59,6 +59,7 @@ class Shop:
             "outbox.poll-interval": "50ms",
             "durable.poll-interval": "50ms",
         }
+        self._metadata = sa.MetaData()  # shared, so that each application reuses compiled SQL
         self._exit = contextlib.ExitStack()
         self.redis = self._exit.enter_context(a_client())
         self._exit.callback(forget, self.redis, self.topic)
@@ -80,7 +81,7 @@ class Shop:
         app = Application.service(
             self.group,
             self.engine,
-            metadata=sa.MetaData(),
+            metadata=self._metadata,
             events=[Step, Echo, Invoice],
             routers=[router],
             settings=self.settings | dict(settings),
