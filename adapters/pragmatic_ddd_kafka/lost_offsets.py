@@ -42,7 +42,7 @@ class OffsetCheck:
             if (since := self.covered_since(topic)) is None:
                 return
             since = since.astimezone(dt.UTC).replace(microsecond=0)
-            if _has_older_record(client, topic, starts, since):
+            if has_older_record(client, topic, starts, since):
                 raise self._error(topic, since)
         except KafkaException as error:
             reason = f"cannot read the group's offsets in {topic}: {error.args[0].str()}"
@@ -88,9 +88,10 @@ def _first_offsets(client: Consumer, partitions: list[TopicPartition]) -> dict[i
     return {number: offsets.start for number, offsets in ranges.items() if offsets}
 
 
-def _has_older_record(
+def has_older_record(
     client: Consumer, topic: str, starts: dict[int, int], since: dt.datetime
 ) -> bool:
+    """Return whether a partition, given with its first offset, has a record before that time."""
     wanted = [TopicPartition(topic, number, int(since.timestamp() * 1000)) for number in starts]
     found = client.offsets_for_times(wanted, timeout=_TIMEOUT_SECONDS)
     if errors := [result.error for result in found if result.error is not None]:

@@ -1,5 +1,6 @@
 """Compares a group's position with the entries that Redis still has. It changes nothing."""
 
+import datetime as dt
 from typing import Any
 
 import attrs
@@ -32,6 +33,28 @@ class RedisPositions(GroupPositions):
             is_kept=all(stream.is_kept for stream in streams),
             expired=sum(stream.expired for stream in streams),
         )
+
+    def has_older_backlog(self, topic: str, age: dt.timedelta) -> bool:
+        if (group := self.config.consumer_group) is None:
+            return False
+        has_older = False
+        with connected(self.config) as connections:
+            execute: Any = connections.execute
+            until_ms = int((int(execute("TIME")[0]) - age.total_seconds()) * 1000)
+            for stream in streams_of(topic, self.config.partitions):
+                state = group_state(connections, stream, group)
+                if state is None and self.config.new_group_starts_at == NEWEST:
+                    return False
+                position = b"0-0" if state is None else state[b"last-delivered-id"]
+                # Trimming deletes the oldest entries, so a remaining one protects the later ones.
+                if execute("XRANGE", stream, b"(" + position, until_ms, "COUNT", 1):
+                    has_older = True
+                elif not (
+                    execute("XRANGE", stream, "-", position, "COUNT", 1)
+                    or _has_lost_only_read_entries(connections, stream, state or {})
+                ):
+                    return False
+        return has_older
 
     def lost(self, topic: str, covered_since: CoveredSince) -> list[LostPositionError]:
         """Return the errors with which durable subscribers would wait."""
@@ -75,3 +98,18 @@ def _unread(connections: RedisConnections, stream: str, group: str) -> Unread:
     if read is None or execute("XRANGE", stream, "-", state[b"last-delivered-id"], "COUNT", 1):
         return Unread(is_kept=not removed)
     return Unread(is_kept=not removed, expired=max(0, removed - read))
+
+
+def _has_lost_only_read_entries(
+    connections: RedisConnections, stream: str, state: dict[bytes, Any]
+) -> bool:
+    execute: Any = connections.execute
+    try:
+        fields = execute("XINFO", "STREAM", stream)
+    except CommandError as error:
+        if "no such key" not in str(error):
+            raise
+        return False  # the stream may have been deleted
+    counts = dict(zip(fields[::2], fields[1::2], strict=True))
+    read = state.get(b"entries-read") or 0
+    return b"entries-added" in counts and counts[b"entries-added"] - counts[b"length"] <= read

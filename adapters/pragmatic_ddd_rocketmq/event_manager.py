@@ -71,6 +71,7 @@ from pragmatic_ddd_rocketmq_remoting.dead_letter_writer import DeadLetterWriter
 from pragmatic_ddd_rocketmq_remoting.diagnosis import ClusterCheck, delay_findings
 from pragmatic_ddd_rocketmq_remoting.events import PROPERTIES
 from pragmatic_ddd_rocketmq_remoting.lag import consumer_lag
+from pragmatic_ddd_rocketmq_remoting.lost_offsets import OffsetCheck
 from pragmatic_ddd_rocketmq_remoting.new_groups import set_start_positions
 from pragmatic_ddd_rocketmq_remoting.positions import RocketMqPositions
 from pragmatic_ddd_rocketmq_remoting.settings import redeliveries_of
@@ -305,7 +306,9 @@ class RocketMqEventManager(ConfiguredEventManager):
 
         :meta private:
         """
-        return RocketMqPositions(remoting_client(self.config), self.config.consumer_group)
+        client = remoting_client(self.config)
+        waits = not self._consumes_natively
+        return RocketMqPositions(client, self.config.consumer_group, waits=waits)
 
     @property
     def _consumer_group(self) -> str | None:
@@ -467,12 +470,14 @@ class RocketMqEventManager(ConfiguredEventManager):
                 _misuse.always("unreliable-delay").warn(
                     "consumer of %s: %s; %s", group, finding.problem, finding.fix
                 )
+        check = OffsetCheck(client=client, group=group, covered_since=self._covered_since)
         consumer = BuiltinConsumer(
             source=PullSource(
                 client=client,
                 group=group,
                 topics=topics,
                 write_dead_letter=writer.write,
+                check=None if self._intake is None else check,
             ),
             processor=processor,
             threads=self.config.consumer_threads,

@@ -187,7 +187,8 @@ class ClusterCheck:
                 f"consumer group {self.group} is new: if it subscribes now, it {earlier}",
                 "before its first start, run `pragmatic-ddd topics create --from start` to receive "
                 "them all. With --from now instead, it never receives the earlier events of any "
-                "topic that is new to it, and this service's own jobs among them never run",
+                "topic that is new to it, and this service's own jobs among them never run. If "
+                "the group has read the topic before, set its position by time instead",
             )
 
     def _mqadmin(self, command: str, arguments: str) -> str:

@@ -2,17 +2,24 @@
 
 import attrs
 
+from pragmatic_ddd.application.consumer.lost_position import CoveredSince, LostPositionError
 from pragmatic_ddd.application.events.positions import GroupPositions, QueuePosition, Unread
 from pragmatic_ddd_rocketmq_remoting.client import Client
+from pragmatic_ddd_rocketmq_remoting.lost_offsets import OffsetCheck
 from pragmatic_ddd_rocketmq_remoting.queues import queues_of
 
 
 @attrs.frozen
 class RocketMqPositions(GroupPositions):
-    """The offsets of a group. Without a client or a group, nothing is known."""
+    """The offsets of a group. Without a client or a group, nothing is known.
+
+    Attributes:
+        waits: Whether its consumer waits for a lost position, which only the built-in one does.
+    """
 
     client: Client | None
     group: str | None
+    waits: bool = False
 
     def unread(self, topic: str) -> Unread:
         if self.client is None or self.group is None:
@@ -22,3 +29,14 @@ class RocketMqPositions(GroupPositions):
         return Unread.of(
             [QueuePosition(queue.position_of(self.group), offsets) for queue, offsets in stored]
         )
+
+    def lost(self, topic: str, covered_since: CoveredSince) -> list[LostPositionError]:
+        """Return the errors with which durable subscribers would wait."""
+        if self.client is None or self.group is None or not self.waits:
+            return []
+        check = OffsetCheck(client=self.client, group=self.group, covered_since=covered_since)
+        try:
+            check.verify(topic)
+        except LostPositionError as error:
+            return [error]
+        return []

@@ -218,6 +218,7 @@ class DurableBrokerTests:
         for broker_name, settings in _START_AT_THE_END.items():
             (key,) = settings
             assert (key in diagnosis) == (broker_name == self.over)
+        assert ("topics create --from start" in diagnosis) == self.over.startswith("rocketmq")
 
         app.start(roles="write")
         app.shutdown()

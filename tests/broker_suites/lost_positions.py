@@ -1,4 +1,4 @@
-"""Tests of lost positions and deleted messages, which Kafka and Redis inherit."""
+"""Tests of lost positions and deleted messages, which Kafka, Redis and RocketMQ inherit."""
 
 import datetime as dt
 import json
@@ -16,7 +16,7 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.diagnosis import Finding
-from pragmatic_ddd.application.events.positions import intact_topics
+from pragmatic_ddd.application.events.positions import has_older_backlog, intact_topics
 from pragmatic_ddd.application.events.wire_format import direct_message
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports import OutboxMessage
@@ -65,13 +65,13 @@ class Worker:
         )
         assert self.handled == list(numbers)
 
-    def age_deliveries(self, *, purged: int) -> None:
+    def age_deliveries(self, *, purged: int, arrived_at: dt.datetime | None = None) -> None:
         """Let ten days pass, and purge the first deliveries."""
         then = dt.datetime.now(dt.UTC) - dt.timedelta(days=10)
         engine = sa.create_engine(f"sqlite:///{self.service.folder}/shop.db", poolclass=sa.NullPool)
         with engine.begin() as connection:
             table = sa.Table("durable_delivery", sa.MetaData(), autoload_with=connection)
-            connection.execute(table.update().values(created_at=then, status_at=then))
+            connection.execute(table.update().values(created_at=arrived_at or then, status_at=then))
             first = sa.select(table.c.id).order_by(table.c.id).limit(purged)
             connection.execute(table.delete().where(table.c.id.in_(first)))
 
@@ -106,7 +106,7 @@ class LostPositionTests(ABC):
     """``over`` is a name from ``tests/support/brokers``. All events have one aggregate."""
 
     over: str
-    start_at_the_end: dict[str, str]
+    settings_without_wait: dict[str, str]
 
     @abstractmethod
     def create_topic(self, worker: Worker) -> None:
@@ -128,9 +128,8 @@ class LostPositionTests(ABC):
     def run(self, command: list[str]) -> None:
         """Do what a printed command says."""
 
-    @abstractmethod
-    def delete_messages(self, worker: Worker, count: int) -> None:
-        """Delete the first messages, as the retention does."""
+    def age_deliveries(self, worker: Worker, *, purged: int) -> None:
+        worker.age_deliveries(purged=purged)
 
     def worker_that_has_read(self, folder: Path, *days_ago: int) -> Worker:
         worker = Worker(Service(self.over, folder))
@@ -146,7 +145,7 @@ class LostPositionTests(ABC):
     def worker_without_position(self, folder: Path) -> Worker:
         """It has forgotten event 1, remembers event 2, and has not read event 3."""
         worker = self.worker_that_has_read(folder, 30, 10)
-        worker.age_deliveries(purged=1)
+        self.age_deliveries(worker, purged=1)
         self.publish(worker, 3, days_ago=9)
         self.forget_position(worker)
         return worker
@@ -188,7 +187,7 @@ class LostPositionTests(ABC):
         assert (finding["check"], finding["severity"]) == ("consumer-lag", "error")
         assert self.is_absent(worker)
         with monkeypatch.context() as patch:
-            patch.setattr(worker, "settings", self.start_at_the_end)
+            patch.setattr(worker, "settings", self.settings_without_wait)
             assert findings() == []
         self.run(shlex.split(finding["problem"].split("`")[1]))
         assert findings() == []
@@ -212,12 +211,51 @@ class LostPositionTests(ABC):
 
     def test_a_group_continues_by_itself_if_its_deliveries_cover_the_topic(self, tmp_path) -> None:
         worker = self.worker_that_has_read(tmp_path, 10)
-        worker.age_deliveries(purged=0)
+        self.age_deliveries(worker, purged=0)
         self.publish(worker, 2, days_ago=9)
         self.forget_position(worker)
 
         with worker.application():
             worker.wait_for(2)
+
+    def test_non_durable_subscribers_read_everything_again(self, tmp_path) -> None:
+        worker = self.worker_without_position(tmp_path)
+
+        with worker.application(durable=False):
+            worker.wait_for(1, 2, 3)
+
+
+class ExpiryTests(LostPositionTests):
+    """For a broker that can delete a topic's first messages, and start a group at the end."""
+
+    @abstractmethod
+    def delete_messages(self, worker: Worker, count: int) -> None:
+        """Delete the first messages, as the retention does."""
+
+    def test_the_wait_ends_when_the_old_messages_expire_before_the_unread_ones(
+        self, tmp_path
+    ) -> None:
+        worker = self.worker_without_position(tmp_path)
+
+        with worker.application() as app:
+            printed_commands(app)
+            self.delete_messages(worker, 1)
+            worker.wait_for(3)
+
+    def test_a_group_without_its_position_has_the_whole_topic_as_its_backlog(
+        self, tmp_path
+    ) -> None:
+        worker = self.worker_without_position(tmp_path)
+
+        def has_backlog(days: int) -> bool:
+            with worker.application(roles="write") as app:
+                return has_older_backlog(app.event_manager, worker.topic, dt.timedelta(days=days))
+
+        assert [has_backlog(20), has_backlog(40)] == [True, False]
+        self.delete_messages(worker, 1)
+        assert [has_backlog(5), has_backlog(20)] == [True, False]
+        worker.settings = self.settings_without_wait
+        assert not has_backlog(5)
 
     def test_an_empty_topic_does_not_search_the_deliveries(self, tmp_path, monkeypatch) -> None:
         worker = self.worker_that_has_read(tmp_path, 10)
@@ -233,15 +271,9 @@ class LostPositionTests(ABC):
 
         assert searches == []
 
-    def test_non_durable_subscribers_read_everything_again(self, tmp_path) -> None:
-        worker = self.worker_without_position(tmp_path)
-
-        with worker.application(durable=False):
-            worker.wait_for(1, 2, 3)
-
     def test_a_group_that_starts_at_the_end_does_not_wait(self, tmp_path) -> None:
         worker = self.worker_without_position(tmp_path)
-        worker.settings = self.start_at_the_end
+        worker.settings = self.settings_without_wait
 
         with worker.application():
             eventually(lambda: self.publish(worker, 4, days_ago=0) or worker.handled)

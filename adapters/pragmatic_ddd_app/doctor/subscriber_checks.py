@@ -45,7 +45,7 @@ _SET_POSITION = (
 
 @runtime_checkable
 class _IFindsLostPositions(Protocol):
-    """The positions of a broker that can forget a group: Kafka or Redis."""
+    """The positions of a broker that can forget a group."""
 
     def lost(self, topic: str, covered_since: CoveredSince) -> list[LostPositionError]: ...
 

@@ -154,6 +154,8 @@ class JobSubscribers:
     def _start_advice(self) -> str:
         if setting := _START_SETTINGS.get(self._broker):
             return f"{_START_FIRST}, or keep the default of {setting}"
+        if self._broker.startswith("rocketmq"):
+            return f"run `pragmatic-ddd topics create --from start`, or {_START_FIRST}"
         return _START_FIRST
 
     def _topics_without_position(self, starting: Sequence[Subscription]) -> Sequence[str]:

@@ -18,6 +18,7 @@ import attrs
 from pragmatic_ddd.application.background.process import reset_in_child
 from pragmatic_ddd.application.background.threads import start_thread
 from pragmatic_ddd.application.health import ComponentHealth, least_healthy
+from pragmatic_ddd.errors import SourceUnavailableError
 from pragmatic_ddd.ports.consumer import Failure, ILanes, InboundMessage
 from pragmatic_ddd_rocketmq.errors import RocketMqStartError
 from pragmatic_ddd_rocketmq.messages import RETRY_PREFIX
@@ -28,6 +29,7 @@ from pragmatic_ddd_rocketmq.pull.queue_reader import PulledMessage
 from pragmatic_ddd_rocketmq.pull.session import Member
 from pragmatic_ddd_rocketmq_remoting.client import Client, RemotingError, UnknownTopicError
 from pragmatic_ddd_rocketmq_remoting.events import ReceivedMessage
+from pragmatic_ddd_rocketmq_remoting.lost_offsets import OffsetCheck
 from pragmatic_ddd_rocketmq_remoting.offsets import store_initial_offsets
 from pragmatic_ddd_rocketmq_remoting.routes import Route
 
@@ -50,12 +52,15 @@ class PullSource:
         group: The consumer group.
         topics: The topics. They need not exist yet.
         write_dead_letter: Writes a dead letter, and returns when the broker has confirmed it.
+        check: Keeps it out of a group that has lost its offsets, if the subscribers are durable.
     """
 
     client: Client
     group: str
     topics: Sequence[str]
     write_dead_letter: Callable[[ReceivedMessage, Failure], None]
+    check: OffsetCheck | None = None
+    _may_join: bool = attrs.field(default=False, init=False)
     _member: Member = attrs.field(init=False)
     _lanes: ILanes[PulledMessage] = attrs.field(init=False, repr=False)
     _routes: dict[str, Route] = attrs.field(factory=dict, init=False)
@@ -84,13 +89,9 @@ class PullSource:
         """
         self._lanes = lanes
         self._look_up_routes()
-        known_topics = [topic for topic in self.topics if topic in self._routes]
-        risk = "a new group receives all earlier events there"
-        store_initial_offsets(self.client, self.group, known_topics, risk=risk)
-        for topic in sorted(set(self.topics) - set(known_topics)):
-            _logger.info("%s starts without a route for topic %s, so %s", self.name, topic, risk)
         try:
-            self._assign_brokers(may_have_restarted=False)
+            with suppress(SourceUnavailableError):  # ``receive`` tries again, and reports it
+                self._join()
             self._wait_for_brokers()
             start_thread(f"{self.name}, routes", self._follow_routes)
         except BaseException:
@@ -99,8 +100,10 @@ class PullSource:
 
     def receive(self) -> None:
         """Apply the latest routes. The brokers' threads add the messages."""
-        if self._lanes.is_open:
+        if self._lanes.is_open and self._may_join:
             self._assign_brokers(may_have_restarted=True)
+        elif self._lanes.is_open:
+            self._join()
         self._lanes.wait_until(lambda: False, _RECEIVE_SECONDS)
 
     def wake(self) -> None:
@@ -141,12 +144,30 @@ class PullSource:
             return ComponentHealth.not_ready("a broker is unreachable")
         if not all(any(route.read_queues.values()) for route in routes):
             return ComponentHealth.not_ready("a topic has no readable queue")
+        if not self._may_join:
+            return ComponentHealth.not_ready("it has not joined its group")
         readers = list(self._readers.values())
         # This stays ready, because a rolling deploy stops the lock's holder only after that.
         awaited = sum(reader.awaited_queues for reader in readers)
         detail = f"waiting for {awaited} queue(s) that another member has locked" if awaited else ""
         states = [reader.check_health() for reader in readers]
         return least_healthy([ComponentHealth.ready(detail), *states])
+
+    def _join(self) -> None:
+        """Raise ``SourceUnavailableError`` instead if the group has lost its offsets."""
+        known_topics = [topic for topic in self.topics if topic in self._routes]
+        new_topics = known_topics
+        if self.check is not None:
+            for topic in known_topics:
+                self.check.verify(topic)
+            # Those start at their first messages, because the end would skip unread events.
+            new_topics = [topic for topic in known_topics if topic not in self.check.forgotten]
+        risk = "a new group receives all earlier events there"
+        store_initial_offsets(self.client, self.group, new_topics, risk=risk)
+        for topic in sorted(set(self.topics) - set(known_topics)):
+            _logger.info("%s starts without a route for topic %s, so %s", self.name, topic, risk)
+        self._assign_brokers(may_have_restarted=False)
+        self._may_join = True
 
     def _wait_for_brokers(self) -> None:
         deadline = time.monotonic() + self.client.timeout_seconds

@@ -25,8 +25,6 @@ from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql
 
 # More than one, because the last may be a replayed dead letter that arrived long before.
 _SAMPLED_DELIVERIES = 10
-# A consumer that waits for its position asks every few seconds, so after this long, none waits.
-_WAIT_SECONDS = 300.0
 _BLANK = dict.fromkeys(("payload", "headers", "last_error", "traceback", "saga_key"))
 
 
@@ -37,9 +35,9 @@ class Progress:
     deliveries: sa.Table
     # Spares each purge the skipped deliveries that an earlier one has blanked.
     _blank_until: dt.datetime | None = attrs.field(default=None, init=False)
-    # Events that are handled during a wait are not progress in the topic that waits.
+    # On Redis, the other streams of a topic make progress while one waits.
     _wait_started_at: dt.datetime | None = attrs.field(default=None, init=False)
-    _asked_at: float = attrs.field(default=-math.inf, init=False)
+    _held_until: float = attrs.field(default=-math.inf, init=False)
 
     def purgeable(
         self, connection: sa.Connection, group: Group, retention: dt.timedelta, limit: int
@@ -89,26 +87,33 @@ class Progress:
     ) -> dt.datetime | None:
         """Return the time from which the group recognizes a topic's messages, if it has read it.
 
-        The purge stays a quarter of the retention before that time. A topic whose deliveries are
-        all recent counts as new, because the group may still be reading its history. While a
-        consumer keeps asking, that time and this process's purge stand still.
+        That is a quarter of the retention before the topic's last delivery, so work in other topics
+        does not move it past unread messages, however long the consumer has waited. A topic whose
+        deliveries are all recent counts as new, because the group may still be reading its history.
+
+        This process then purges nothing for a quarter of the retention, while the group reads the
+        messages again.
         """
         now = self._waiting_since() or group.now
-        settled_at = now - retention / 2
+        columns = self.deliveries.c
         times = []
         for subscriber in group.subscribers:
-            done = self._finished(group, subscriber, DeliveryStatus.DONE, settled_at)
-            of_topic = done.where(self.deliveries.c.topic == topic).limit(1)
-            if connection.scalar(of_topic) is not None:
-                times.append(self._last_arrival(connection, done))
-        if (latest := max(filter(None, times), default=None)) is None:
-            return None
-        self._wait_started_at = now
-        self._asked_at = time.monotonic()
-        return latest - retention / 4
+            done = self._finished(group, subscriber, DeliveryStatus.DONE, now - retention / 2)
+            arrived_at = self._last_arrival(connection, done.where(columns.topic == topic))
+            if arrived_at is None:
+                continue
+            # With progress in other topics, the purge may have passed a quiet topic's margin.
+            progress_at = self._last_arrival(connection, done) or arrived_at
+            oldest = done.with_only_columns(columns.status_at).order_by(columns.status_at).limit(1)
+            oldest_at = utc(connection.scalar(oldest) or progress_at)
+            times += [arrived_at - retention / 4, min(oldest_at, progress_at - retention / 2)]
+        if times:
+            self._wait_started_at = now
+            self._held_until = time.monotonic() + retention.total_seconds() / 4
+        return max(times, default=None)
 
     def _waiting_since(self) -> dt.datetime | None:
-        return self._wait_started_at if time.monotonic() - self._asked_at < _WAIT_SECONDS else None
+        return self._wait_started_at if time.monotonic() < self._held_until else None
 
     def _last_arrival(
         self, connection: sa.Connection, done: "sa.Select[Any]"

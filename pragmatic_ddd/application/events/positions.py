@@ -1,5 +1,6 @@
 """Compares a consumer group's position with the messages that its broker still has."""
 
+import datetime as dt
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterable
@@ -63,6 +64,13 @@ class GroupPositions(ABC):
             InfrastructureError: The broker is unreachable or denies access.
         """
 
+    def has_older_backlog(self, topic: str, age: dt.timedelta) -> bool:  # noqa: ARG002
+        """Return whether the group gets all unread messages up to that age, and an older one.
+
+        It is asked only if ``unread`` cannot vouch for the topic.
+        """
+        return False
+
 
 def positions_of(manager: object) -> GroupPositions | None:
     """Return the positions of an event manager's group, if it can read them."""
@@ -83,3 +91,13 @@ def intact_topics(manager: object, topics: Iterable[str]) -> set[str]:
             _logger.info("cannot tell whether topic %s has all unread messages: %s", topic, error)
             break  # in an outage, each further topic would delay the start by a timeout
     return intact
+
+
+def has_older_backlog(manager: object, topic: str, age: dt.timedelta) -> bool:
+    """See ``GroupPositions.has_older_backlog``. If the broker cannot tell, it is false."""
+    positions = positions_of(manager)
+    try:
+        return positions is not None and positions.has_older_backlog(topic, age)
+    except Exception as error:  # noqa: BLE001  # the caller must assume a loss, whatever the cause
+        _logger.info("cannot read the backlog of topic %s: %s", topic, error)
+        return False

@@ -14,7 +14,7 @@ from pragmatic_ddd_app import Application
 from pragmatic_ddd_kafka.messages import outgoing
 from tests.broker_suites.durable_brokers import Counted
 from tests.broker_suites.lost_positions import (
-    LostPositionTests,
+    ExpiryTests,
     a_message,
     lag_findings,
     printed_commands,
@@ -43,9 +43,9 @@ def _parsed(command):
     return parser.parse_args(command[1:])
 
 
-class TestKafka(LostPositionTests):
+class TestKafka(ExpiryTests):
     over = "kafka"
-    start_at_the_end = {"kafka.auto-offset-reset": "latest"}  # noqa: RUF012
+    settings_without_wait = {"kafka.auto-offset-reset": "latest"}  # noqa: RUF012
 
     @pytest.fixture(autouse=True)
     def _connect(self):

@@ -4,15 +4,15 @@ import time
 
 import pytest
 
-from tests.broker_suites.lost_positions import LostPositionTests, a_message, printed_commands
+from tests.broker_suites.lost_positions import ExpiryTests, a_message, printed_commands
 from tests.support.shops.redis import a_client, an_event_manager
 
 pytestmark = pytest.mark.service("redis")
 
 
-class TestRedis(LostPositionTests):
+class TestRedis(ExpiryTests):
     over = "redis"
-    start_at_the_end = {"redis.new-group-starts-at": "newest"}  # noqa: RUF012
+    settings_without_wait = {"redis.new-group-starts-at": "newest"}  # noqa: RUF012
 
     def create_topic(self, worker):
         """The first entry creates it."""

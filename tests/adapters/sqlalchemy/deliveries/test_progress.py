@@ -1,12 +1,14 @@
 """The purge of deliveries with a broker, and the time from which they cover a topic."""
 
 import datetime as dt
+import time
 import types
 
 import pytest
 
 from pragmatic_ddd.ports.consumer import ReceivedEvent
 from pragmatic_ddd.ports.deliveries import Registration
+from pragmatic_ddd_sqlalchemy.deliveries import progress
 from pragmatic_ddd_sqlalchemy.deliveries.progress import Progress
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from tests.support.durable.service import HOUR, TABLES, Step, change, on_every_database, rows
@@ -95,5 +97,22 @@ def test_the_covered_time_and_the_purge_stand_still_while_a_consumer_waits(histo
     with history.engine.connect() as connection:
         assert history.progress.covered_since(connection, later, "orders", _RETENTION) == first
         assert history.progress.purgeable(connection, later, _RETENTION, 10) == []
-        monkeypatch.setattr("pragmatic_ddd_sqlalchemy.deliveries.progress._WAIT_SECONDS", 0)
+        then = time.monotonic() + _RETENTION.total_seconds() / 4
+        monkeypatch.setattr(progress, "time", types.SimpleNamespace(monotonic=lambda: then))
         assert len(history.progress.purgeable(connection, later, _RETENTION, 10)) == 1
+
+
+def test_work_in_other_topics_does_not_move_the_covered_time_after_a_restart(history):
+    history.finish(24, 20)
+    history.finish(12, 5, topic="jobs")  # handled during the wait
+
+    assert history.store.covered_since("orders", _RETENTION) == history.now - 22 * _DAY
+
+
+def test_the_covered_time_of_a_quiet_topic_is_not_before_its_purged_deliveries(history):
+    history.finish(11, 10)
+    history.finish(7, topic="jobs")
+    history.finish(1, topic="jobs")
+    assert history.purge() == 1
+
+    assert history.store.covered_since("orders", _RETENTION) == history.now - 11 * _DAY

@@ -81,6 +81,13 @@ def add_finished(connection, prefix, count, **times):
     rows.insert("inbox_message", handled)
 
 
+def add_sent(connection, prefix, count, **times):
+    """Add events that were sent to a broker, and that no group has received."""
+    rows = _Series(connection, prefix, count, **times)
+    sent = {"status": "SENT", "due_at": rows.time, "sent_at": rows.time, "receipt": "1-0 on orders"}
+    rows.insert("outbox_message", rows.event(rows.message_id, f"size.{prefix}"), **sent)
+
+
 def add_archived(connection, count):
     rows = _Series(connection, "archived", count, newest_age=2 * WEEK)
     event = rows.event(rows.message_id)

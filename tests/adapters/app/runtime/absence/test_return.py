@@ -114,6 +114,117 @@ def test_the_backlog_of_a_partition_that_was_behind_is_not_overtaken(stopped, ki
     assert stopped.handled["ledger"] == ["a1", "a3", "b2", "b4"]
 
 
+def _fall_behind(shop, labels):
+    """Leave these unread for five hours, while the consumer reads the other partition."""
+    shop.send(labels)
+    shop.skip_backlog()  # the database cannot tell this from a partition that is behind
+    shop.pass_time(5 * HOUR)
+    shop.send("a9")
+    shop.work()
+
+
+def test_a_copy_takes_along_the_earlier_events_of_its_aggregate_only(stopped):
+    _fall_behind(stopped, "b2 c3 b4")
+    stopped.send("b5")
+    stopped.pass_time(DAY)
+    stopped.expire()
+    stopped.purge_outbox(DAY + HOUR)
+
+    stopped.work()
+
+    assert stopped.handled["ledger"] == ["a1", "a9", "b2", "b4", "b5"]
+
+
+def test_a_copy_leaves_the_skipped_events_that_the_consumer_has_passed(stopped):
+    _fall_behind(stopped, "a2")
+    stopped.send("a10")
+    stopped.pass_time(DAY)
+    stopped.expire()
+
+    stopped.work()
+
+    assert stopped.handled["ledger"] == ["a1", "a9", "a10"]
+
+
+def test_a_partition_that_was_behind_from_the_first_start_is_not_overtaken(shop):
+    shop.send("a1")
+    shop.work()
+    _fall_behind(shop, "b2")
+    now = dt.datetime.now(dt.UTC)
+    change(shop.engine, TABLES.deliveries, sa.true(), created_at=now, status_at=now)
+    shop.send("b3")
+    shop.pass_time(DAY)
+    shop.expire()
+
+    shop.work()
+
+    assert shop.handled["ledger"] == ["a1", "a9", "b2", "b3"]
+
+
+def test_a_new_subscriber_does_not_hide_the_backlog_of_an_older_one(stopped):
+    stopped.subscribers["mail"] = [Step]
+    _fall_behind(stopped, "b2")
+    stopped.send("b3")
+    stopped.pass_time(DAY)
+    stopped.expire()
+
+    stopped.work()
+
+    assert stopped.handled == {"ledger": ["a1", "a9", "b2", "b3"], "mail": ["a9", "b2", "b3"]}
+
+
+def test_a_copy_does_not_take_along_an_event_whose_delivery_was_purged(stopped):
+    stopped.send("b2")
+    stopped.work()
+    stopped.pass_time(10 * DAY)
+    with stopped.engine.begin() as connection:  # b2 is purged, and a1 was handled late
+        connection.execute(TABLES.deliveries.delete().where(TABLES.deliveries.c.id == 2))
+    now = dt.datetime.now(dt.UTC)
+    change(stopped.engine, TABLES.deliveries, sa.true(), status_at=now - DAY)
+    stopped.send("a3")
+    stopped.work()
+    stopped.send("b4")
+    stopped.pass_time(DAY)
+    stopped.expire()
+
+    stopped.work()
+
+    assert stopped.handled["ledger"] == ["a1", "b2", "a3", "b4"]
+
+
+def test_a_backlog_that_only_the_broker_still_has_is_not_overtaken(stopped):
+    stopped.send("a2")
+    stopped.pass_time(2 * DAY)
+    stopped.heartbeat("ledger")
+    stopped.heartbeat("invoices")
+    stopped.purge_outbox(DAY)
+    stopped.send("a3")
+    stopped.pass_time(DAY)
+    stopped.expire(keep=lambda unread: unread)
+    for stream in stopped.streams:  # the count of read entries, which the aging has dropped
+        (group,) = stopped.redis.xinfo_groups(stream)
+        counts = stopped.redis.xinfo_stream(stream)
+        read = counts["entries-added"] - counts["length"]
+        stopped.redis.xgroup_setid(stream, stopped.group, group["last-delivered-id"], read)
+
+    stopped.work()
+
+    assert stopped.handled["ledger"] == ["a1", "a2", "a3"]
+
+
+def test_a_purged_backlog_is_not_overtaken_after_the_loss_of_the_position(stopped):
+    stopped.send("a2")
+    stopped.pass_time(8 * DAY)
+    with stopped.engine.begin() as connection:  # as a purge by the clock does
+        connection.execute(outbox_message.delete())
+    stopped.forget_position()
+    stopped.send("a3")
+
+    stopped.work()
+
+    assert stopped.handled["ledger"] == ["a1", "a2", "a3"]
+
+
 def test_a_backlog_from_before_the_first_delivery_is_not_overtaken(shop):
     shop.send("a1")
     shop.work()
