@@ -396,7 +396,8 @@ class ApplicationChecks:
         def read(connection: sa.Connection) -> Iterator[dt.datetime | None]:
             if has_tables(tables.of_subscribers, connection):  # ``schema`` reports the others
                 group = subscriptions.read(connection)
-                yield Progress(tables.deliveries).covered_since(connection, group, topic, retention)
+                progress = Progress(tables.deliveries)
+                yield progress.covered_since(lambda work: work(connection), group, topic, retention)
 
         return next(iter(self.database.read(read)), None)
 

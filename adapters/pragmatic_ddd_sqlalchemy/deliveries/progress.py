@@ -7,9 +7,11 @@ be repeating old events.
 """
 
 import datetime as dt
+import functools
 import math
 import time
-from typing import Any
+from collections.abc import Callable
+from typing import Any, TypeAlias
 
 import attrs
 import sqlalchemy as sa
@@ -25,12 +27,17 @@ from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql
 
 # More than one, because the last may be a replayed dead letter that arrived long before.
 _SAMPLED_DELIVERIES = 10
+# No index has a delivery's topic, and one search of them all would exceed the store's timeout.
+_PAGE_SIZE = 20_000
 _BLANK = dict.fromkeys(("payload", "headers", "last_error", "traceback", "saga_key"))
+
+Read: TypeAlias = Callable[[Callable[[sa.Connection], Any]], Any]
+"""Runs a function in a transaction that only reads, and returns its result."""
 
 
 @attrs.define(eq=False)
 class Progress:
-    """Follows the subscribers of one group, in the caller's transaction."""
+    """Follows the subscribers of one group."""
 
     deliveries: sa.Table
     # Spares each purge the skipped deliveries that an earlier one has blanked.
@@ -38,6 +45,8 @@ class Progress:
     # On Redis, the other streams of a topic make progress while one waits.
     _wait_started_at: dt.datetime | None = attrs.field(default=None, init=False)
     _held_until: float = attrs.field(default=-math.inf, init=False)
+    # Until when a subscriber has no delivery of a topic. A waiting consumer asks every second.
+    _unseen_until: dict[tuple[str, str], dt.datetime] = attrs.field(factory=dict, init=False)
 
     def purgeable(
         self, connection: sa.Connection, group: Group, retention: dt.timedelta, limit: int
@@ -83,7 +92,7 @@ class Progress:
         return len(ids) if has_changed else 0
 
     def covered_since(
-        self, connection: sa.Connection, group: Group, topic: str, retention: dt.timedelta
+        self, read: Read, group: Group, topic: str, retention: dt.timedelta
     ) -> dt.datetime | None:
         """Return the time from which the group recognizes a topic's messages, if it has read it.
 
@@ -95,17 +104,21 @@ class Progress:
         messages again.
         """
         now = self._waiting_since() or group.now
+        settled_at = now - retention / 2
         columns = self.deliveries.c
         times = []
         for subscriber in group.subscribers:
-            done = self._finished(group, subscriber, DeliveryStatus.DONE, now - retention / 2)
-            arrived_at = self._last_arrival(connection, done.where(columns.topic == topic))
-            if arrived_at is None:
+            done = self._finished(group, subscriber, DeliveryStatus.DONE, settled_at)
+            unsearched = done
+            if (searched_until := self._unseen_until.get((subscriber, topic))) is not None:
+                unsearched = done.where(columns.status_at > searched_until)
+            if (arrived_at := self._last_arrival_in(read, unsearched, topic)) is None:
+                self._unseen_until[subscriber, topic] = settled_at
                 continue
             # With progress in other topics, the purge may have passed a quiet topic's margin.
-            progress_at = self._last_arrival(connection, done) or arrived_at
-            oldest = done.with_only_columns(columns.status_at).order_by(columns.status_at).limit(1)
-            oldest_at = utc(connection.scalar(oldest) or progress_at)
+            first, last = read(functools.partial(self._span, done=done))
+            progress_at = last or arrived_at
+            oldest_at = first or progress_at
             times += [arrived_at - retention / 4, min(oldest_at, progress_at - retention / 2)]
         if times:
             self._wait_started_at = now
@@ -114,6 +127,38 @@ class Progress:
 
     def _waiting_since(self) -> dt.datetime | None:
         return self._wait_started_at if time.monotonic() < self._held_until else None
+
+    def _last_arrival_in(
+        self, read: Read, done: "sa.Select[Any]", topic: str
+    ) -> dt.datetime | None:
+        """Search backwards, one page in each transaction."""
+        columns = self.deliveries.c
+
+        def search(
+            connection: sa.Connection, rest: "sa.Select[Any]"
+        ) -> tuple[dt.datetime | None, dt.datetime | None]:
+            times = rest.with_only_columns(columns.status_at).order_by(columns.status_at.desc())
+            start = connection.scalar(times.offset(_PAGE_SIZE - 1).limit(1))
+            page = rest if start is None else rest.where(columns.status_at >= start)
+            return self._last_arrival(connection, page.where(columns.topic == topic)), start
+
+        arrived_at: dt.datetime | None
+        rest = done
+        while True:
+            arrived_at, start = read(functools.partial(search, rest=rest))
+            if arrived_at is not None or start is None:
+                return arrived_at
+            rest = done.where(columns.status_at < start)
+
+    def _span(
+        self, connection: sa.Connection, done: "sa.Select[Any]"
+    ) -> tuple[dt.datetime | None, dt.datetime | None]:
+        """Return when the first of these deliveries finished, and when the last one arrived."""
+        finished_at = self.deliveries.c.status_at
+        first = connection.scalar(
+            done.with_only_columns(finished_at).order_by(finished_at).limit(1)
+        )
+        return first and utc(first), self._last_arrival(connection, done)
 
     def _last_arrival(
         self, connection: sa.Connection, done: "sa.Select[Any]"

@@ -3,6 +3,7 @@
 import datetime as dt
 import time
 import types
+from unittest import mock
 
 import pytest
 
@@ -23,6 +24,7 @@ _RETENTION = 8 * _DAY
 class History:
     def __init__(self, engine, transactions):
         self.engine = engine
+        self.transactions = transactions
         self.now = dt.datetime.now(dt.UTC)
         self.progress = Progress(TABLES.deliveries)
         self.store = SqlAlchemyDeliveryStore(
@@ -94,8 +96,9 @@ def test_the_covered_time_and_the_purge_stand_still_while_a_consumer_waits(histo
     first = history.store.covered_since("orders", _RETENTION)
     later = types.SimpleNamespace(name="shop", subscribers=["ledger"], now=history.now + 5 * _DAY)
 
+    read = history.transactions.read
+    assert history.progress.covered_since(read, later, "orders", _RETENTION) == first
     with history.engine.connect() as connection:
-        assert history.progress.covered_since(connection, later, "orders", _RETENTION) == first
         assert history.progress.purgeable(connection, later, _RETENTION, 10) == []
         then = time.monotonic() + _RETENTION.total_seconds() / 4
         monkeypatch.setattr(progress, "time", types.SimpleNamespace(monotonic=lambda: then))
@@ -116,3 +119,20 @@ def test_the_covered_time_of_a_quiet_topic_is_not_before_its_purged_deliveries(h
     assert history.purge() == 1
 
     assert history.store.covered_since("orders", _RETENTION) == history.now - 11 * _DAY
+
+
+def test_the_search_for_a_topic_is_paged_and_not_repeated(history, monkeypatch):
+    """One transaction over millions of deliveries would time out, and stall a new subscription."""
+    monkeypatch.setattr(progress, "_PAGE_SIZE", 2, raising=False)
+    history.finish(20)
+    history.finish(*range(10, 17), topic="jobs")
+    read = mock.Mock(wraps=history.transactions.read)
+    monkeypatch.setattr(history.transactions, "read", read)
+
+    def pages_of_a_search():
+        read.reset_mock()
+        assert history.store.covered_since("new", _RETENTION) is None
+        return read.call_count - 1  # the first reads the group
+
+    assert [pages_of_a_search(), pages_of_a_search()] == [5, 1]
+    assert history.store.covered_since("orders", _RETENTION) == history.now - 20 * _DAY
