@@ -46,11 +46,18 @@ class OffsetCheck:
             _logger.debug("%s", reason)  # one broker that is down must not stop the others
 
     def _verify(self, topic: str) -> None:
-        queues = queues_of(self.client, topic)
-        unset = [queue for queue in queues if queue.position_of(self.group) is None]
-        # A reset reaches one queue after another, so a wait lasts until it has reached them all.
-        if len(unset) < len(queues) and topic not in self.forgotten:
-            return
+        # A reset does not reach the queues that are only written, and no member reads them.
+        queues = [
+            queue
+            for queue in queues_of(self.client, topic)
+            if queue.number < queue.broker.read_queues
+        ]
+        unset = []
+        for queue in queues:
+            if queue.position_of(self.group) is None:
+                unset.append(queue)
+            elif topic not in self.forgotten:  # a wait lasts until a reset has reached every queue
+                return
         filled = [queue for queue in unset if queue.offsets()]
         if not filled or (since := self.covered_since(topic)) is None:
             return

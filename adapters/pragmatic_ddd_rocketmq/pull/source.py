@@ -41,6 +41,7 @@ _ROUTE_SECONDS = 10.0
 _ROUTE_RETRY_SECONDS = 1.0
 _RECEIVE_SECONDS = 0.5
 _POLL_SECONDS = 0.005
+_RISK = "a new group receives all earlier events there"
 
 
 @attrs.define(eq=False, kw_only=True)
@@ -61,6 +62,7 @@ class PullSource:
     write_dead_letter: Callable[[ReceivedMessage, Failure], None]
     check: OffsetCheck | None = None
     _may_join: bool = attrs.field(default=False, init=False)
+    _topics_to_place: set[str] = attrs.field(factory=set, init=False)
     _member: Member = attrs.field(init=False)
     _lanes: ILanes[PulledMessage] = attrs.field(init=False, repr=False)
     _routes: dict[str, Route] = attrs.field(factory=dict, init=False)
@@ -89,6 +91,9 @@ class PullSource:
         """
         self._lanes = lanes
         self._look_up_routes()
+        self._topics_to_place = set(self.topics) & self._routes.keys()
+        for topic in sorted(set(self.topics) - self._topics_to_place):
+            _logger.info("%s starts without a route for topic %s, so %s", self.name, topic, _RISK)
         try:
             with suppress(SourceUnavailableError):  # ``receive`` tries again, and reports it
                 self._join()
@@ -155,17 +160,24 @@ class PullSource:
 
     def _join(self) -> None:
         """Raise ``SourceUnavailableError`` instead if the group has lost its offsets."""
-        known_topics = [topic for topic in self.topics if topic in self._routes]
-        new_topics = known_topics
-        if self.check is not None:
-            for topic in known_topics:
-                self.check.verify(topic)
-            # Those start at their first messages, because the end would skip unread events.
-            new_topics = [topic for topic in known_topics if topic not in self.check.forgotten]
-        risk = "a new group receives all earlier events there"
-        store_initial_offsets(self.client, self.group, new_topics, risk=risk)
-        for topic in sorted(set(self.topics) - set(known_topics)):
-            _logger.info("%s starts without a route for topic %s, so %s", self.name, topic, risk)
+        errors = []
+        new_topics = []
+        for topic in (topic for topic in self.topics if topic in self._routes):
+            try:
+                if self.check is not None:
+                    self.check.verify(topic)
+            except SourceUnavailableError as error:
+                errors.append(error)
+                continue
+            # That one starts at its first messages, because the end would skip unread events.
+            is_forgotten = self.check is not None and topic in self.check.forgotten
+            if topic in self._topics_to_place and not is_forgotten:
+                new_topics.append(topic)
+        # Before any wait, because a later end would skip the events that are published meanwhile.
+        store_initial_offsets(self.client, self.group, new_topics, risk=_RISK)
+        self._topics_to_place.difference_update(new_topics)
+        if errors:
+            raise errors[0]
         self._assign_brokers(may_have_restarted=False)
         self._may_join = True
 
