@@ -49,7 +49,7 @@ class RedisPositions(GroupPositions):
                 # Trimming deletes the oldest entries, so a remaining one protects the later ones.
                 if execute("XRANGE", stream, b"(" + position, until_ms, "COUNT", 1):
                     has_older = True
-                elif not (
+                elif _has_lost_pending_entries(connections, stream, state or {}) or not (
                     execute("XRANGE", stream, "-", position, "COUNT", 1)
                     or _has_lost_only_read_entries(connections, stream, state or {})
                 ):
@@ -98,6 +98,17 @@ def _unread(connections: RedisConnections, stream: str, group: str) -> Unread:
     if read is None or execute("XRANGE", stream, "-", state[b"last-delivered-id"], "COUNT", 1):
         return Unread(is_kept=not removed)
     return Unread(is_kept=not removed, expired=max(0, removed - read))
+
+
+def _has_lost_pending_entries(
+    connections: RedisConnections, stream: str, state: dict[bytes, Any]
+) -> bool:
+    """Redis counts those as read, although a worker that was killed may not have stored them."""
+    if not state.get(b"pending"):
+        return False
+    execute: Any = connections.execute
+    oldest = execute("XPENDING", stream, state[b"name"])[1]
+    return oldest is not None and not execute("XRANGE", stream, oldest, oldest)
 
 
 def _has_lost_only_read_entries(
