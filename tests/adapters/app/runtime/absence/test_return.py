@@ -7,6 +7,7 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.events.positions import positions_of
+from pragmatic_ddd_app.runtime import missed_events
 from pragmatic_ddd_sqlalchemy.tables import outbox_message
 from tests.adapters.app.runtime.absence.shop import DAY, Invoice
 from tests.support.durable.service import HOUR, TABLES, Echo, Step, change, rows
@@ -133,6 +134,31 @@ def test_a_copy_takes_along_the_earlier_events_of_its_aggregate_only(stopped):
     stopped.work()
 
     assert stopped.handled["ledger"] == ["a1", "a9", "b2", "b4", "b5"]
+
+
+def test_the_search_for_a_backlog_follows_it_and_ends_before_older_rows(stopped, monkeypatch):
+    monkeypatch.setattr(missed_events, "_RECEIVED_ROWS", 2, raising=False)
+    for label in ("c1", "c2", "c3", "c4"):  # the rows of one batch can have the same time
+        stopped.send(label)
+    stopped.work()
+    _fall_behind(stopped, "b1 b2 b3 b4 b5")
+    stopped.send("b6")
+    stopped.pass_time(DAY)
+    stopped.expire()
+    read_ids = set()
+    read_sent = missed_events.read_sent
+
+    def recording(*arguments, **options):
+        found = read_sent(*arguments, **options)
+        read_ids.update(row.id for row in found)
+        return found
+
+    monkeypatch.setattr(missed_events, "read_sent", recording)
+
+    stopped.work()
+
+    assert stopped.handled["ledger"][-7:] == ["a9", "b1", "b2", "b3", "b4", "b5", "b6"]
+    assert min(read_ids) > 2  # a1 and c1
 
 
 def test_a_copy_leaves_the_skipped_events_that_the_consumer_has_passed(stopped):
