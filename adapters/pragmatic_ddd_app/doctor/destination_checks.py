@@ -110,7 +110,8 @@ def compare_destination(wiring: Wiring, group: str | None) -> Problem | None:
 def _destination(wiring: Wiring, group: str | None) -> Destination | None:
     messaging = wiring.messaging
     local_group = None if messaging.has_broker else group
-    return destination_of(messaging.inspected, wiring.relay_config, local_group)
+    own = destination_of(messaging.inspected, wiring.relay_config, local_group)
+    return None if own is None or own.is_unspecific else own
 
 
 def _state_at_start(own: Destination, outbox: sa.Table, connection: sa.Connection) -> OutboxState:
@@ -123,6 +124,8 @@ def _state_at_start(own: Destination, outbox: sa.Table, connection: sa.Connectio
 def _change_problems(own: Destination, state: OutboxState, table: str) -> Iterator[Problem]:
     record = state.record
     if record is None or record.present in (own.name, own.previous):
+        return
+    if own.may_replace(record.present):
         return
     refusal = decide(own, state)
     problem = f"table {table} sends to {record.present}, but this application sends to {own.name}"

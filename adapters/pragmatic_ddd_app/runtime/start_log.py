@@ -13,7 +13,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.events import BrokerEventManager
+from pragmatic_ddd.application.events.broker import broker_manager_of
 from pragmatic_ddd.application.inputs.arguments import may_hold_credentials
 from pragmatic_ddd.application.logs.disabled_loggers import report_disabled_loggers
 from pragmatic_ddd_app.declarations.recurring import RecurringEvent
@@ -100,7 +100,7 @@ def _describe_subscriber(
     if len(names) > _MAX_LISTED:
         events += f" and {len(names) - _MAX_LISTED} more"
     origin = type(messaging.inspected).__name__ if messaging.has_broker else "the outbox"
-    if isinstance(messaging.inspected, BrokerEventManager):
+    if broker_manager_of(messaging.inspected) is not None:
         origin = ", ".join(subscriptions.topics_of(subscription)) or "its own timers"
     line = f"subscriber {subscription.name!r} handles {events} from {origin}"
     if subscriptions.durable is None:

@@ -166,7 +166,8 @@ class Wiring:
     def _check_destination_at_first_insert(self) -> None:
         if not (self.sends and self.messaging.has_broker):
             return
-        if (own := destination_of(self.messaging.inspected, self._store_limits)) is not None:
+        own = destination_of(self.messaging.inspected, self._store_limits)
+        if own is not None and not own.is_unspecific:
             self.store.internals.on_first_insert = WriterCheck(own, self.store.table, self.notifier)
 
     def _new_store(self, archive: sa.Table | None, mode: OutboxMode) -> SqlAlchemyOutboxStore:

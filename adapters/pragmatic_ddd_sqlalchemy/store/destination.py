@@ -148,7 +148,7 @@ class DestinationRow:
         state = OutboxState(
             now=now.timestamp(), record=None, is_stored=False, can_store=self.can_store
         )
-        if own is not None and own.derived_name is None:  # it would not recognize its own receipts
+        if own is not None and not own.has_known_receipts:  # it would not recognize its own
             return state
         latest = read_sends(connection, self._outbox, until=now)
         if not latest:

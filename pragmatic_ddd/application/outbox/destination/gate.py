@@ -266,6 +266,8 @@ class DestinationGate:
     def _changed_record(self, state: OutboxState) -> DestinationRecord | None:
         if rule.decide(self._own, state, was_admitted=self._decision.was_admitted) is not None:
             return None
+        if rule.leaves_record(self._own, state):
+            return None
         lease_id = self._lease_id if self._senders else None
         record = rule.record_after_admission(self._own, state, lease_id)
         return None if state.is_stored and record == state.record else record
@@ -309,6 +311,8 @@ class DestinationGate:
     def _wait_for_handover(self, state: OutboxState) -> None:
         """Log a change of destination, and wait until displaced senders have noticed it."""
         own = self._own
+        if rule.leaves_record(own, state):
+            return
         record = state.record
         wait = rule.record_after_admission(own, state, None).since - state.now
         if record is not None and record.present != own.name:

@@ -7,6 +7,9 @@ destination starts next.
 
 Without the timers table, the receipts of the latest sent rows decide, and a confirmed move does not
 stop the old processes.
+
+The destination ``custom-broker`` only keeps out senders without a broker. Its own senders are
+refused only after a confirmed move, and any other broker may replace it at any time.
 """
 
 import enum
@@ -21,6 +24,7 @@ from pragmatic_ddd.application.outbox.destination.identity import (
     GROUP_PREFIX,
     IN_PROCESS,
     Destination,
+    is_without_broker,
 )
 from pragmatic_ddd.application.outbox.destination.state import DestinationRecord, OutboxState
 
@@ -88,7 +92,7 @@ def decide(own: Destination, state: OutboxState, *, was_admitted: bool = False) 
 
     is_confirmed = own.previous in record.admitted_at
     is_earlier = record.admitted_at.get(own.name, math.inf) < record.admitted_at[record.present]
-    if is_confirmed or is_earlier:
+    if is_confirmed or is_earlier or own.is_unspecific or own.may_replace(record.present):
         return None
 
     if is_running:
@@ -108,7 +112,18 @@ def inherits(own: Destination, present: str, state: OutboxState) -> bool:
         was_moved = state.groups is not None and group not in state.groups
         return group == own.group or was_moved
     # Its subscribers are not stored, so their first broker cannot be told from another service.
-    return present == IN_PROCESS
+    return present == IN_PROCESS or own.may_replace(present)
+
+
+def leaves_record(own: Destination, state: OutboxState) -> bool:
+    """Return whether an admitted sender leaves the record to another one that is running."""
+    record = state.record
+    if record is None or record.present == own.name or not own.is_unspecific:
+        return False
+    is_earlier = record.admitted_at.get(own.name, math.inf) < record.admitted_at[record.present]
+    if own.previous in record.admitted_at or (is_earlier and is_without_broker(record.present)):
+        return False
+    return bool(running_leases(record, state.now))
 
 
 def record_after_admission(
@@ -120,7 +135,9 @@ def record_after_admission(
     if record is None:
         record = DestinationRecord(present=own.name, since=now, admitted_at={own.name: now})
     elif record.present != own.name:
-        since = now + HANDOVER_SECONDS if running_leases(record, now) else now
+        # Senders of custom-broker keep sending after such a takeover, so none has to stop first.
+        is_shared = own.may_replace(record.present) and own.previous != record.present
+        since = now + HANDOVER_SECONDS if running_leases(record, now) and not is_shared else now
         record = DestinationRecord(
             present=own.name,
             since=since,
@@ -132,7 +149,12 @@ def record_after_admission(
     if is_confirmed:
         record = attrs.evolve(record, retired=own.previous)
     if is_confirmed or now >= record.since + PROVISIONAL_SECONDS:
-        record = attrs.evolve(record, admitted_at={own.name: record.admitted_at[own.name]})
+        kept = {own.name}
+        if own.is_unspecific and not is_confirmed:
+            # This lets an earlier broker return even with 1.0.0rc1, which lacks ``may_replace``.
+            kept |= {name for name in record.admitted_at if not is_without_broker(name)}
+        admitted_at = {name: time for name, time in record.admitted_at.items() if name in kept}
+        record = attrs.evolve(record, admitted_at=admitted_at)
 
     leases = running_leases(record, now)
     # Renewed after half of its time, so that most checks only read.
