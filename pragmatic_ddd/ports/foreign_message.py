@@ -1,4 +1,4 @@
-"""A received message that has no CloudEvents attributes."""
+"""A received message that is not a CloudEvent, or whose data is not JSON."""
 
 import json
 import re
@@ -32,9 +32,13 @@ class ForeignMessage:
     ``"None"``, it is derived from ``id``. If that is empty too, the message becomes a dead letter.
     An id that only contains a null, such as ``payment-None``, is kept with a warning.
 
-    CloudEvents on the same topic bypass the decoder, and events that you publish there are
-    CloudEvents. RocketMQ's gRPC adapter rejects those, because it could not keep their order. A
-    topic with a format supports neither ``inbox="watermark"`` nor delayed non-durable subscribers.
+    A CloudEvent whose data is not JSON also goes to the decoder, with its ``attributes``. ``id`` is
+    then the event's id, and ``body`` is its data.
+
+    Other CloudEvents on the topic bypass the decoder. So do those that this library wrote in the
+    ``content_type`` of your serializer, such as the events that you publish there. RocketMQ's gRPC
+    adapter rejects your events on such a topic, because it could not keep their order. A topic
+    with a format supports neither ``inbox="watermark"`` nor delayed non-durable subscribers.
 
     Attributes:
         body: The body.
@@ -43,6 +47,9 @@ class ForeignMessage:
         key: Its key or routing key, or an empty string.
         headers: Its headers, as text.
         redriven_for: The consumer group whose dead letter it was, if any.
+        attributes: The attributes of a CloudEvent without a prefix, such as ``type``, ``subject``
+            and ``datacontenttype``. A redrive replaces ``source`` with the topic. Empty for other
+            messages.
     """
 
     body: bytes = attrs.field(repr=False)
@@ -51,6 +58,7 @@ class ForeignMessage:
     key: str = ""
     headers: Mapping[str, str] = attrs.field(factory=dict, repr=False)
     redriven_for: str | None = None
+    attributes: Mapping[str, str] = attrs.field(factory=dict, repr=False)
 
     def json(self) -> Any:  # noqa: ANN401  # parsed JSON
         """Parse the body. A number with a fraction or an exponent becomes a ``Decimal``.

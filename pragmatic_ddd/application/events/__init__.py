@@ -14,6 +14,7 @@ from pragmatic_ddd.application.events.dispatch import (
     SubscriberOutcome,
 )
 from pragmatic_ddd.application.events.lifecycle import Lifecycle
+from pragmatic_ddd.application.events.payloads import body_of
 from pragmatic_ddd.application.events.retries import (
     Failure,
     Redeliveries,
@@ -26,6 +27,7 @@ from pragmatic_ddd.application.events.wire_format import (
     EVERYBODY,
     Addressee,
     ReceivedEvent,
+    attributes_and_body,
     attributes_of,
     received_event,
 )
@@ -47,7 +49,9 @@ __all__ = [
     "SubscriberOutcome",
     "SubscriberRegistry",
     "SubscribersFailedError",
+    "attributes_and_body",
     "attributes_of",
+    "body_of",
     "is_final",
     "received_event",
     "report_dead_letter",

@@ -20,7 +20,19 @@ from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd._plain_text import escape_controls
 from pragmatic_ddd.application.event_origin import with_origin
 from pragmatic_ddd.application.events.dispatch import Dispatcher, Outcome, SubscriberOutcome
-from pragmatic_ddd.application.events.formats import TopicFormat, Unrecognized, decode_foreign
+from pragmatic_ddd.application.events.formats import (
+    TopicFormat,
+    Unrecognized,
+    cloud_event_for_decoder,
+    decode_foreign,
+)
+from pragmatic_ddd.application.events.payloads import (
+    CONTENT_TYPE_HEADER,
+    JSON,
+    body_of,
+    content_type_of,
+    is_json,
+)
 from pragmatic_ddd.application.events.subscribers import SubscriberRegistry
 from pragmatic_ddd.application.events.wire_format import (
     DEAD_LETTER_SUFFIX,
@@ -28,6 +40,7 @@ from pragmatic_ddd.application.events.wire_format import (
     Addressee,
     ReceivedEvent,
 )
+from pragmatic_ddd.application.inputs.arguments import safe_repr
 from pragmatic_ddd.application.logs.log_lines import error_text
 from pragmatic_ddd.application.message_context import AttemptState, current_attempt
 from pragmatic_ddd.application.metrics import record_metric, report_unrecognized
@@ -54,6 +67,10 @@ SLOW_HANDLER_THRESHOLD: Final = dt.timedelta(seconds=60)
 
 _UNKNOWN = "(unknown)"
 _NOT_AN_EVENT = "not an event (no 'type' attribute), and its topic has no decoder in formats="
+_NO_AS_FOREIGN = (
+    "not an event (no 'type' attribute), and the adapter cannot pass it to a decoder in formats=: "
+    "set InboundMessage.as_foreign"
+)
 _MAX_IGNORED_TYPES = 1000
 _MAX_TRACKED_MESSAGES = 1000
 
@@ -191,7 +208,7 @@ class EventConsumption:
             self._done.pop(key, None)
 
     def foreign(self, message: InboundMessage[Any]) -> ForeignMessage | None:
-        """Return the message for a decoder, if it is not a CloudEvent and its topic has a format.
+        """Return the message for a decoder, if its topic has a format that applies to it.
 
         Raises:
             EventDeserializationError: It has an invalid CloudEvents envelope.
@@ -203,11 +220,22 @@ class EventConsumption:
 
     def _readable_foreign(self, message: InboundMessage[Any]) -> ForeignMessage | None:
         """Like ``foreign``, but raise ``UnreadableBodyError`` if a decoder could not read it."""
-        if message.event_type or message.as_foreign is None or not self.formats:
+        if not self.formats:
             return None
+        if message.as_foreign is None:
+            if message.event_type or _type_in_envelope(message.read):
+                return None
+            # Its topic is unknown, so a decoder may want it.
+            raise UnreadableBodyError("", "", f"{message.description}: {_NO_AS_FOREIGN}")
         foreign = message.as_foreign()
-        is_foreign = foreign.topic in self.formats and not _type_in_envelope(message.read)
-        return foreign if is_foreign else None
+        if (format_ := self.formats.get(foreign.topic)) is None:
+            return None
+        if not message.event_type and not _type_in_envelope(message.read):
+            return foreign
+        cloud_event = cloud_event_for_decoder(foreign, format_, self.serializer)
+        if cloud_event is not None:
+            _type_in_envelope(message.read)  # raises if the adapter could not read the body
+        return cloud_event
 
     def _decoded(self, message: InboundMessage[Any]) -> InboundMessage[Any] | Unrecognized | None:
         """Return a message that reads as an event, or ``None`` if it is for another recipient.
@@ -265,6 +293,7 @@ class EventConsumption:
         received = read()
         if not self._is_addressed(received, name):
             return
+        self._check_content_type(received, where)
         current_attempt.set(AttemptState(received.topic, attempt))
         event, addressee = self._decode(received), received.addressee
         progress = self.dispatcher.begin(
@@ -294,6 +323,8 @@ class EventConsumption:
             event_type = given_type or _type_in_envelope(read)
             try:
                 if event_type and self._is_for_group(received := read()):
+                    if CONTENT_TYPE_HEADER in received.message.headers:
+                        self._check_content_type(received, where)
                     events.append(received)
                     seen[event_type] = where
             except EventDeserializationError:
@@ -375,10 +406,25 @@ class EventConsumption:
         # A group that reads another group's dead letters acts on its behalf.
         return group in (None, self.group) or received.topic == f"{group}{DEAD_LETTER_SUFFIX}"
 
+    def _check_content_type(self, received: ReceivedEvent, where: str) -> None:
+        """Reject data that is not JSON, unless the serializer declares a content type.
+
+        Such a serializer gets every type, because it reads two while a team changes its format.
+        """
+        message = received.message
+        content_type = message.headers.get(CONTENT_TYPE_HEADER)
+        if content_type and not is_json(content_type) and not content_type_of(self.serializer):
+            raise EventDeserializationError(
+                message.event_type,
+                "attributes['datacontenttype']",
+                f"{where}: expected {JSON}, got {safe_repr(content_type)}; give the topic a "
+                "decoder in formats=, or use a serializer that has a content_type",
+            )
+
     def _decode(self, received: ReceivedEvent) -> DomainEvent:
         message = received.message
         event = self.serializer.deserialize(
-            message.payload, event_type=message.event_type, event_version=message.event_version
+            body_of(message), event_type=message.event_type, event_version=message.event_version
         )
         return with_origin(event, message)
 

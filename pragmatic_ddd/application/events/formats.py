@@ -13,6 +13,7 @@ from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.events import wire_format as wire
 from pragmatic_ddd.application.events.decoding_errors import outage_behind
 from pragmatic_ddd.application.events.null_ids import contains_null, is_null_id
+from pragmatic_ddd.application.events.payloads import JSON, content_type_of, is_json, media_type
 from pragmatic_ddd.application.inputs.arguments import check_type, safe_repr
 from pragmatic_ddd.domain.callables import check_synchronous
 from pragmatic_ddd.domain.events import MAX_ID_LENGTH, DomainEvent
@@ -166,12 +167,36 @@ def valid_id(text: str) -> str:
 
 def restored(message: ForeignMessage, attributes: Mapping[str, str]) -> ForeignMessage:
     """Return a message for a decoder. A redriven one gets its original id and topic."""
+    if attributes.get(wire.TYPE):
+        message = attrs.evolve(message, attributes=attributes)
     if group := attributes.get(wire.CONSUMERGROUP):
         topic = attributes.get(wire.SOURCE, message.topic)
         return attrs.evolve(
             message, id=attributes.get(wire.ID, ""), topic=topic, redriven_for=group
         )
     return attrs.evolve(message, id=valid_id(message.id))
+
+
+def cloud_event_for_decoder(
+    message: ForeignMessage, format_: TopicFormat, serializer: IEventSerializer
+) -> ForeignMessage | None:
+    """Return a CloudEvent as its topic's decoder receives it, or ``None`` if it bypasses that."""
+    if not isinstance(format_, _DecoderFormat):
+        return None
+    try:
+        attributes, body = wire.in_binary_mode(message.attributes, message.body, where="")
+    except EventDeserializationError:  # reported when it is read as an event
+        return None
+    content_type = attributes.get(wire.DATACONTENTTYPE) or JSON
+    if is_json(content_type):
+        return None
+    # Another producer may use the serializer's content type too, but not this library's extensions.
+    is_own_type = media_type(content_type) == media_type(content_type_of(serializer) or JSON)
+    if is_own_type and wire.EVENTINDEX in attributes and wire.EVENTVERSION in attributes:
+        return None
+    event_id = attributes.get(wire.ID)
+    message_id = message.id if is_null_id(event_id) else valid_id(event_id or message.id)
+    return attrs.evolve(message, id=message_id, body=body, attributes=attributes)
 
 
 def hidden_from_java(body: bytes) -> bytes:

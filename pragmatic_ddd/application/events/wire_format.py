@@ -1,7 +1,7 @@
 """The wire format: converts events to and from CloudEvents 1.0 attributes and a body.
 
-Events are sent in binary mode: the body is the stored JSON, byte for byte, and the attributes are
-non-empty strings. Each adapter adds and removes the attribute prefix of its broker's binding.
+Events are sent in binary mode: the body is the serializer's output, byte for byte, and the
+attributes are non-empty strings. Each adapter adds and removes the prefix of its broker's binding.
 
 Structured mode, in which one JSON envelope holds the attributes and the data, is also read. An
 envelope is recognised by its ``specversion`` member, not by the content type: Redis and RocketMQ
@@ -23,9 +23,21 @@ import attrs
 
 from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.events.null_ids import is_null_id
+from pragmatic_ddd.application.events.payloads import (
+    CONTENT_TYPE_HEADER,
+    ENCODING_HEADER,
+    JSON,
+    STRUCTURED,
+    binary_body,
+    content_type_of,
+    is_content_type,
+    is_json,
+    stored_body,
+    stored_output,
+)
+from pragmatic_ddd.application.events.payloads import occurred_at_in as occurred_at_in  # noqa: PLC0414  # released here
 from pragmatic_ddd.application.inputs.arguments import safe_repr
 from pragmatic_ddd.application.inputs.json_members import members_of, starts_object
-from pragmatic_ddd.application.inputs.timestamp import TIMESTAMP
 from pragmatic_ddd.application.message_context import inherited_headers
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.errors import EventDeserializationError, EventSerializationError
@@ -105,21 +117,13 @@ MAX_ENVELOPE_BYTES: Final = 8 * 1024 * 1024
 
 _CONTENT_TYPE: Final = "application/cloudevents+json"
 
-_OCCURRED_AT_KEY: Final = b'"occurred_at"'
-_OCCURRED_AT = re.compile(_OCCURRED_AT_KEY + rb'\s*:\s*"(' + TIMESTAMP.encode() + rb')"')
-_OCCURRED_AT_SEARCH_BYTES: Final = 4096
-_BRACE: Final = ord("{")
-
 _VERSION: Final = "1.0"
-_JSON: Final = "application/json"
 _TRUE: Final = "true"
 _FALSE: Final = "false"
 _MAX_INTEGER: Final = 2**63 - 1
 # Longer headers are scanned first: parsing nested values takes many times their size in memory.
 _MAX_UNSCANNED_HEADERS_LENGTH: Final = 1024 * 1024
 _HAS_ONLY_STRINGS = re.compile(r'\s*+\{(?:"(?:[^"\\]++|\\.)*+"|[\s:,]++)*+\}\s*+')
-_IS_JSON = re.compile(r"(?:application|text)/(?:[\w.+-]+\+)?json\s*(?:;.*)?", re.IGNORECASE)
-_STRUCTURED: Final = "application/cloudevents"
 
 # These headers have their own attributes. All others are sent as JSON in ``headers``.
 _ATTRIBUTE_OF_HEADER: Final = {
@@ -152,6 +156,12 @@ def direct_message(event: DomainEvent, serializer: IEventSerializer) -> OutboxMe
             event.event_type, "aggregate_id", "must not be empty; set it to the aggregate's id"
         )
     code = event.operation_code
+    headers = inherited_headers() | ({} if code is None else {message_headers.OPERATION_CODE: code})
+    payload = serializer.serialize(event)
+    # Without a table, released programs can send undeclared output that is not UTF-8.
+    is_sendable = not isinstance(payload, bytes) or (payload and b"\0" not in payload)
+    if content_type_of(serializer) is not None or not is_sendable:
+        payload = stored_output(payload, headers, event, serializer)
     return OutboxMessage(
         message_id=event.event_id,
         aggregate_type="",  # known only when the event is stored with its aggregate
@@ -160,16 +170,32 @@ def direct_message(event: DomainEvent, serializer: IEventSerializer) -> OutboxMe
         event_index=event.event_index,
         event_type=event.event_type,
         event_version=event.event_version,
-        payload=serializer.serialize(event),
-        headers=inherited_headers()
-        | ({} if code is None else {message_headers.OPERATION_CODE: code}),
+        payload=payload,
+        headers=headers,
     )
+
+
+def attributes_and_body(
+    message: OutboxMessage, addressee: Addressee = EVERYBODY, *, source: str = DEFAULT_SOURCE
+) -> tuple[dict[str, str], bytes]:
+    """Return what a broker carries: the attributes, and the bytes that the serializer wrote.
+
+    The arguments are those of ``attributes_of``. A binary body may be empty.
+    """
+    body = binary_body(message.payload, message.headers)
+    if body is None:
+        return attributes_of(message, addressee, source=source), message.payload
+    headers = {name: text for name, text in message.headers.items() if name != ENCODING_HEADER}
+    return attributes_of(attrs.evolve(message, headers=headers), addressee, source=source), body
 
 
 def attributes_of(
     message: OutboxMessage, addressee: Addressee = EVERYBODY, *, source: str = DEFAULT_SOURCE
 ) -> dict[str, str]:
     """Return the CloudEvents attributes of a message, without a prefix. No value is empty.
+
+    They describe ``message.payload``, which holds binary data as base64 in JSON. Consumers of this
+    library can read that form. To send the bare bytes, use ``attributes_and_body``.
 
     ``time`` comes from the ``occurred-at`` header, or from the body's ``occurred_at`` if that is
     within the first 4 KiB and precedes any nested object.
@@ -185,7 +211,7 @@ def attributes_of(
         SOURCE: source,
         TYPE: message.event_type,
         SUBJECT: message.aggregate_id,
-        DATACONTENTTYPE: _JSON,
+        DATACONTENTTYPE: JSON,
         EVENTINDEX: str(message.event_index),
         EVENTVERSION: str(message.event_version),
     }
@@ -215,7 +241,8 @@ def received_event(
 
     Args:
         attributes: The attributes, without a prefix. An empty value counts as absent.
-        body: The event's JSON, or a CloudEvents envelope in structured mode.
+        body: The event's data, or a CloudEvents envelope in structured mode. If it is not JSON,
+            the result has it in its stored form; see ``body_of``.
         where: Describes the message for errors: its id, topic and offset.
         topic: The topic that the message came from.
         redriven: Whether the message was a dead letter; implied by a dead-letter topic.
@@ -320,19 +347,6 @@ def _data(members: Mapping[str, object]) -> bytes:
     raise ValueError(f"expected a JSON object in 'data' or 'data_base64', got {found}")
 
 
-def occurred_at_in(payload: bytes) -> str | None:
-    """Return the payload's ``occurred_at`` if it precedes every nested object.
-
-    This avoids parsing the JSON, which would dominate the cost of building a message. If only the
-    opening brace precedes the key, the key is at the top level.
-    """
-    start = payload.find(_OCCURRED_AT_KEY, 0, _OCCURRED_AT_SEARCH_BYTES)
-    if start < 0 or payload.find(_BRACE, 1, start) > 0:
-        return None
-    found = _OCCURRED_AT.match(payload, start)
-    return None if found is None else found[1].decode()
-
-
 def _add_headers(attributes: dict[str, str], headers: Mapping[str, str]) -> None:
     others: dict[str, str] = {}
     for name, value in headers.items():
@@ -340,6 +354,8 @@ def _add_headers(attributes: dict[str, str], headers: Mapping[str, str]) -> None
             attributes[_ATTRIBUTE_OF_HEADER[name]] = value
         else:
             others[name] = value
+    if CONTENT_TYPE_HEADER in others and ENCODING_HEADER not in others:
+        attributes[DATACONTENTTYPE] = others.pop(CONTENT_TYPE_HEADER) or JSON
     if others:
         attributes[HEADERS] = _headers_writer.encode(others)
 
@@ -357,21 +373,26 @@ def _check_format(attributes: Mapping[str, str]) -> None:
     version = _required(attributes, SPECVERSION)
     if version != _VERSION:
         raise _InvalidAttributeError(SPECVERSION, f"expected {_VERSION}, got {safe_repr(version)}")
-    content_type = attributes.get(DATACONTENTTYPE) or _JSON
-    if content_type.lower().startswith(_STRUCTURED):
+    content_type = attributes.get(DATACONTENTTYPE) or JSON
+    if content_type.lower().startswith(STRUCTURED):
         raise _InvalidAttributeError(
             DATACONTENTTYPE,
             f"expected binary mode or one JSON envelope with a specversion, "
             f"got {safe_repr(content_type)}",
         )
-    if not _IS_JSON.fullmatch(content_type):
+    if content_type != JSON and not (is_json(content_type) or is_content_type(content_type)):
         raise _InvalidAttributeError(
-            DATACONTENTTYPE, f"expected {_JSON}, got {safe_repr(content_type)}"
+            DATACONTENTTYPE, f"expected a media type such as {JSON}, got {safe_repr(content_type)}"
         )
 
 
 def _message(attributes: Mapping[str, str], body: bytes, *, redriven: bool) -> OutboxMessage:
     headers = _headers(attributes, body)
+    content_type = attributes.get(DATACONTENTTYPE) or JSON
+    if content_type != JSON and not is_json(content_type):
+        body = stored_body(body, headers, content_type)
+        if time := attributes.get(TIME):  # even if the body seems to contain it
+            headers[message_headers.OCCURRED_AT] = time
     if redriven:  # as a header, it also reaches a delayed subscriber's copy
         headers[message_headers.REDRIVEN] = _TRUE
     return OutboxMessage(

@@ -1,6 +1,6 @@
 """Conversion between domain events and outbox messages.
 
-An event is encoded once, when it is stored, and the stored bytes are sent unchanged.
+An event is serialized once, when it is stored, and those bytes are sent unchanged.
 """
 
 import datetime as dt
@@ -12,6 +12,13 @@ from attrs import validators
 from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd._plain_text import forbidden_character_note
 from pragmatic_ddd.application.event_origin import with_origin
+from pragmatic_ddd.application.events.payloads import (
+    JSON,
+    body_of,
+    content_type_of,
+    is_json,
+    stored_output,
+)
 from pragmatic_ddd.application.inputs.arguments import implements, is_callable, of_type
 from pragmatic_ddd.application.inputs.timestamp import parsed_timestamp
 from pragmatic_ddd.application.message_context import (
@@ -77,7 +84,8 @@ class EventEncoding:
             the headers that an event inherits from the message being handled. A header whose value
             is ``None`` is omitted.
         largest_payload_bytes: Larger payloads are rejected when the event is stored. The default,
-            4 MiB minus 64 KiB, fits RocketMQ's limit and MySQL's default packet size.
+            4 MiB minus 64 KiB, fits RocketMQ's limit and MySQL's default packet size. Binary
+            data counts with the size of its base64 form.
 
     Raises:
         TypeError: An argument has the wrong type.
@@ -96,9 +104,14 @@ class EventEncoding:
         Raises:
             EventSerializationError: A value cannot be serialized, the payload is too large, a
                 header is too long or not printable, or the occurred-at header is not a
-                timestamp. The error names the event and the field.
+                timestamp. The error names the event and the field. It names the serializer if
+                that wrote binary data without declaring a ``content_type``.
         """
-        payload = self._payload_of(event)
+        output = self._output_of(event)
+        headers = self._headers_of(event)
+        payload = stored_output(output, headers, event, self.serializer)
+        if len(payload) > self.largest_payload_bytes:
+            raise self._too_large(event, f"{len(payload)} bytes as base64")
         return OutboxMessage(
             message_id=event.event_id,
             aggregate_type=checked_name(aggregate_type, "aggregate type"),
@@ -108,7 +121,7 @@ class EventEncoding:
             event_type=event.event_type,
             event_version=event.event_version,
             payload=payload,
-            headers=self._headers_of(event),
+            headers=headers,
         )
 
     def encode_all(
@@ -160,26 +173,25 @@ class EventEncoding:
             EventDeserializationError: The payload is invalid; retrying will not help.
         """
         event = self.serializer.deserialize(
-            message.payload, event_type=message.event_type, event_version=message.event_version
+            body_of(message), event_type=message.event_type, event_version=message.event_version
         )
         return with_origin(event, message)
 
-    def _payload_of(self, event: DomainEvent) -> bytes:
+    def _output_of(self, event: DomainEvent) -> bytes:
         limit = self.largest_payload_bytes
         # Optional for a serializer: detects an oversized event without building its payload.
         exceeds_size = getattr(type(self.serializer), "exceeds_size", None)
         if exceeds_size is not None and exceeds_size(self.serializer, event, limit):
-            size = f"more than {limit}"
-        else:
-            payload = self.serializer.serialize(event)
-            if len(payload) <= limit:
-                return payload
-            size = str(len(payload))
-        raise EventSerializationError(
-            event.event_type,
-            "",
-            f"{size} bytes of JSON, at most {limit} are allowed: {self._size_advice()}",
-        )
+            raise self._too_large(event, f"more than {limit} bytes of JSON")
+        output = self.serializer.serialize(event)
+        if len(output) > limit:
+            unit = "bytes of JSON" if is_json(content_type_of(self.serializer) or JSON) else "bytes"
+            raise self._too_large(event, f"{len(output)} {unit}")
+        return output
+
+    def _too_large(self, event: DomainEvent, size: str) -> EventSerializationError:
+        reason = f"{size}, at most {self.largest_payload_bytes} are allowed: {self._size_advice()}"
+        return EventSerializationError(event.event_type, "", reason)
 
     def _size_advice(self) -> str:
         return "make the event smaller or increase largest_payload_bytes"
