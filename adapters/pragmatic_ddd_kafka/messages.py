@@ -2,7 +2,7 @@
 
 ::
 
-    value           the stored payload, byte for byte
+    value           the serializer's output, byte for byte
     key             the aggregate id, which selects the partition
     content-type    the attribute datacontenttype
     ce_...          one header for each other attribute
@@ -18,7 +18,7 @@ from pragmatic_ddd.application.events import (
     EVERYBODY,
     Addressee,
     ReceivedEvent,
-    attributes_of,
+    attributes_and_body,
     received_event,
 )
 from pragmatic_ddd.application.events.formats import restored, without_redrive_mark
@@ -147,12 +147,12 @@ def outgoing(
     source: str = DEFAULT_SOURCE,
 ) -> OutgoingRecord:
     """Return the record for an event, or raise ``RejectedMessageError`` for invalid text."""
-    attributes = attributes_of(message, addressee, source=source)
+    attributes, body = attributes_and_body(message, addressee, source=source)
     try:
         return OutgoingRecord(
             topic=topic,
             key=message.aggregate_id.encode(),
-            value=message.payload,
+            value=body,
             headers=[(_HEADER_OF[name], value.encode()) for name, value in attributes.items()],
         )
     except UnicodeEncodeError as error:

@@ -9,6 +9,7 @@ from pragmatic_ddd.application.event_origin import with_origin
 from pragmatic_ddd.application.events import Dispatcher, Lifecycle, SubscriberRegistry
 from pragmatic_ddd.application.events.delays import DelayLimitation
 from pragmatic_ddd.application.events.manager_base import EventManagerBase
+from pragmatic_ddd.application.events.payloads import body_of
 from pragmatic_ddd.application.inputs.arguments import implements, of_type
 from pragmatic_ddd.application.metrics import NoMetrics, record_metric
 from pragmatic_ddd.domain import DomainEvent
@@ -90,7 +91,7 @@ class InMemoryEventManager(EventManagerBase):
         self._check_running(message.message_id)
         event = with_origin(
             self.serializer.deserialize(
-                message.payload, event_type=message.event_type, event_version=message.event_version
+                body_of(message), event_type=message.event_type, event_version=message.event_version
             ),
             message,
         )

@@ -21,6 +21,7 @@ from pragmatic_ddd.application.events import (
 )
 from pragmatic_ddd.application.events.delays import DelayLimitation
 from pragmatic_ddd.application.events.manager_base import EventManagerBase
+from pragmatic_ddd.application.events.payloads import body_of
 from pragmatic_ddd.application.inputs.arguments import check_type, implements, of_type
 from pragmatic_ddd.application.logs.log_lines import error_text
 from pragmatic_ddd.application.logs.permanent_failures import failure_level, is_permanent_failure
@@ -311,7 +312,7 @@ class ThreadPoolEventManager(EventManagerBase):
         self._check_running(message.message_id)
         event = with_origin(
             self.serializer.deserialize(
-                message.payload, event_type=message.event_type, event_version=message.event_version
+                body_of(message), event_type=message.event_type, event_version=message.event_version
             ),
             message,
         )

@@ -17,6 +17,7 @@ from pragmatic_ddd.application.events.formats import (
     valid_id,
 )
 from pragmatic_ddd.application.events.null_ids import is_null_id
+from pragmatic_ddd.application.events.payloads import body_of
 from pragmatic_ddd.application.inputs.arguments import check_non_blank, check_type, safe_repr
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.errors import (
@@ -237,7 +238,7 @@ class JavaFormat(_JavaEvents):
         self, message: OutboxMessage, addressee: Addressee, serializer: IEventSerializer
     ) -> Sequence[bytes]:
         event = serializer.deserialize(
-            message.payload, event_type=message.event_type, event_version=message.event_version
+            body_of(message), event_type=message.event_type, event_version=message.event_version
         )
         cls = type(event)
         subscribers = [addressee.subscriber] if addressee.subscriber else self.send_to.get(cls)

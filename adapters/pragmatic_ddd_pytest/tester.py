@@ -23,6 +23,7 @@ from pragmatic_ddd.application.event_origin import with_origin
 from pragmatic_ddd.application.events import Dispatcher, SubscriberRegistry
 from pragmatic_ddd.application.events.dispatch import summary
 from pragmatic_ddd.application.events.formats import decode_foreign
+from pragmatic_ddd.application.events.payloads import body_of
 from pragmatic_ddd.application.inputs.arguments import check_type, safe_repr
 from pragmatic_ddd.application.outbox import EventEncoding
 from pragmatic_ddd.domain import DomainEvent, Job
@@ -649,7 +650,7 @@ class OutboxTester:
     def _event(self, row: StoredMessage) -> DomainEvent:
         message = row.message
         event = self._messaging.serializer.deserialize(
-            message.payload, event_type=message.event_type, event_version=message.event_version
+            body_of(message), event_type=message.event_type, event_version=message.event_version
         )
         return with_origin(event, message)
 

@@ -12,6 +12,7 @@ from pragmatic_ddd.application.consumer.engine import ConsumerEngine
 from pragmatic_ddd.application.diagnosis import Finding
 from pragmatic_ddd.application.events import EVERYBODY, Addressee
 from pragmatic_ddd.application.events.broker import ConfiguredEventManager
+from pragmatic_ddd.application.events.payloads import body_of
 from pragmatic_ddd.application.health import ComponentHealth, least_healthy
 from pragmatic_ddd.application.inputs.arguments import implements, of_type
 from pragmatic_ddd.errors import ConfigurationError, EventPublishError, EventRejectedError
@@ -204,7 +205,7 @@ class RabbitMqEventManager(ConfiguredEventManager):
         self, message: OutboxMessage, exchange: str, addressee: Addressee
     ) -> OutgoingMessage:
         """Build the AMQP message, or raise ``EventRejectedError`` if it is too large."""
-        size = len(message.payload)
+        size = len(body_of(message))
         if size > self.config.largest_body_bytes:
             raise EventRejectedError(
                 message.message_id,

@@ -2,11 +2,11 @@
 
 ::
 
-    body                 the stored payload, byte for byte
+    body                 the serializer's output, byte for byte
     routing key, type    the event type
     message_id           the event id
     timestamp            the event's occurred_at
-    content_type         application/json
+    content_type         the attribute datacontenttype
     headers              CloudEvents 1.0 in binary mode: cloudEvents_id, cloudEvents_type, …
                          and again as ce-id, ce-type, … for the official SDK's RabbitMQ binding
 """
@@ -27,7 +27,7 @@ from pragmatic_ddd.application.events import (
     EVERYBODY,
     Addressee,
     ReceivedEvent,
-    attributes_of,
+    attributes_and_body,
     received_event,
 )
 from pragmatic_ddd.application.events.formats import restored
@@ -272,15 +272,16 @@ def outgoing(
     source: str = DEFAULT_SOURCE,
 ) -> OutgoingMessage:
     """Return the AMQP message for an event."""
-    attributes = attributes_of(message, addressee, source=source)
+    attributes, body = attributes_and_body(message, addressee, source=source)
     return OutgoingMessage(
         exchange=exchange,
         routing_key=message.event_type,
-        body=message.payload,
+        body=body,
         message_id=message.message_id,
         type=message.event_type,
         headers=headers_of(attributes),
         timestamp=_seconds(attributes.get(TIME)),
+        content_type=attributes[DATACONTENTTYPE],
     )
 
 

@@ -1,7 +1,7 @@
 """Converts events to and from stream entries.
 
-The field ``data`` holds the event's JSON, byte for byte. Each CloudEvents attribute is a UTF-8
-field named ``ce_<name>``.
+The field ``data`` holds the serializer's output, byte for byte. Each CloudEvents attribute is a
+UTF-8 field named ``ce_<name>``.
 """
 
 from collections.abc import Mapping
@@ -9,7 +9,12 @@ from typing import Final
 
 import attrs
 
-from pragmatic_ddd.application.events import Addressee, ReceivedEvent, attributes_of, received_event
+from pragmatic_ddd.application.events import (
+    Addressee,
+    ReceivedEvent,
+    attributes_and_body,
+    received_event,
+)
 from pragmatic_ddd.application.events.formats import restored
 from pragmatic_ddd.application.events.wire_format import ATTRIBUTES, DEAD_LETTER_AT, TYPE
 from pragmatic_ddd.ports.foreign_message import ForeignMessage
@@ -84,10 +89,11 @@ def fields_of(message: OutboxMessage, addressee: Addressee, *, source: str) -> l
         RejectedMessageError: An attribute cannot be encoded as UTF-8.
     """
     fields: list[bytes] = []
-    for name, value in attributes_of(message, addressee, source=source).items():
+    attributes, body = attributes_and_body(message, addressee, source=source)
+    for name, value in attributes.items():
         try:
             fields += (_FIELDS[name], value.encode())
         except UnicodeEncodeError as error:
             raise RejectedMessageError(f"{name}: {value!r} contains a lone surrogate") from error
-    fields += (DATA, message.payload)
+    fields += (DATA, body)
     return fields

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 import attrs
 
 from pragmatic_ddd.application.events import Addressee
+from pragmatic_ddd.application.events.payloads import body_of
 from pragmatic_ddd.errors import (
     ConfigurationError,
     EventPublishError,
@@ -161,7 +162,7 @@ class StreamPublisher:
 
     def _addition(self, outgoing: Outgoing) -> _Addition:
         message = outgoing.message
-        size = len(message.payload)
+        size = len(body_of(message))
         if size > self.largest_body_bytes:
             raise RejectedMessageError(
                 f"the body has {size} bytes, at most {self.largest_body_bytes} are allowed "

@@ -21,7 +21,8 @@ from pragmatic_ddd_rocketmq_remoting.events import (
     QueueName,
     ReceivedMessage,
     key_of,
-    properties_of,
+    may_be_binary,
+    properties_and_body,
     tag_of,
 )
 from pragmatic_ddd_rocketmq_remoting.messages import SHARDING_KEY, StoredMessage
@@ -104,6 +105,10 @@ _SYSTEM_PROPERTIES = frozenset(
 )
 
 _GET_BODY = "_ZNK8rocketmq9MQMessage7getBodyB5cxx11Ev"  # MQMessage::getBody(), with libstdc++
+_CUT_BODY = (
+    "this build of the native library cuts a body at its first NUL byte, so it can read only "
+    "JSON: use the built-in consumer"
+)
 
 
 @attrs.frozen(kw_only=True)
@@ -118,7 +123,7 @@ class OutgoingMessage:
         tag: The tag for consumer filters, without whitespace or ``|``.
         properties: The user properties. Empty values are omitted.
         delay_level: The broker's delay level, or 0. By default, 1 is 1 s, 2 is 5 s, and so on.
-        allow_nul: Whether the body may contain NUL bytes, as a dead letter's may.
+        allow_nul: Whether the body may contain NUL bytes, as a dead letter's or binary data may.
     """
 
     topic: str
@@ -241,16 +246,19 @@ def copied(native: Any, handle: int, properties: Iterable[str]) -> ReceivedMessa
         properties: Names to copy: the library cannot list those that a message has.
     """
     found = ((name, _text(native.GetMessageProperty(handle, name.encode()))) for name in properties)
+    present = {name: value for name, value in found if value}
+    may_be_cut = _body_accessor(native) is None and may_be_binary(present)
     return ReceivedMessage(
         message_id=message_id_of(native, handle),
         queue=QueueName(
             _text(native.GetMessageTopic(handle)), "", native.GetMessageQueueId(handle)
         ),
         body=_body(native, handle),
+        body_error=_CUT_BODY if may_be_cut else "",
         sharding_key=_text(native.GetMessageProperty(handle, SHARDING_KEY.encode())),
         keys=tuple(_text(native.GetMessageKeys(handle)).split()),
         tag=_text(native.GetMessageTags(handle)),
-        properties={name: value for name, value in found if value},
+        properties=present,
         queue_offset=native.GetMessageQueueOffset(handle),
     )
 
@@ -291,13 +299,15 @@ def outgoing(
     delay_level: int = 0,
 ) -> OutgoingMessage:
     """Return the message for an event, or raise ``RejectedMessageError`` if it is invalid."""
+    properties, body = properties_and_body(message, addressee, source)
     return OutgoingMessage(
         topic=topic,
-        body=message.payload,
+        body=body,
+        allow_nul=may_be_binary(properties),
         sharding_key=message.aggregate_id,
         key=key_of(message.message_id),
         tag=tag_of(message.event_type),
-        properties=properties_of(message, addressee, source),
+        properties=properties,
         delay_level=delay_level,
     )
 
@@ -316,9 +326,13 @@ def foreign_copy(message: OutboxMessage, topic: str, body: bytes) -> OutgoingMes
 
 
 def without_terminator(message: ReceivedMessage) -> ReceivedMessage:
-    """Cut the body at its first NUL, because a producer in C may include the terminator."""
+    """Cut JSON at its first NUL, because a producer in C may include the terminator."""
     body, found, _ = message.body.partition(b"\0")
-    return attrs.evolve(message, body=body) if found else message
+    return (
+        attrs.evolve(message, body=body)
+        if found and not may_be_binary(message.properties)
+        else message
+    )
 
 
 def dead_letter(parts: Letter) -> OutgoingMessage:

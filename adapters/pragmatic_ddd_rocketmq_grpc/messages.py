@@ -25,7 +25,8 @@ from pragmatic_ddd_rocketmq_remoting.events import (
     QueueName,
     ReceivedMessage,
     key_of,
-    properties_of,
+    may_be_binary,
+    properties_and_body,
     tag_of,
 )
 from pragmatic_ddd_rocketmq_remoting.validation import (
@@ -121,7 +122,7 @@ class OutgoingMessage:
         tag: The tag for consumer filters, without ``|``.
         properties: The user properties. Empty values are omitted.
         deliver_at: The delivery time of a delayed message.
-        allow_nul: Whether the body may contain NUL bytes, as a dead letter's may.
+        allow_nul: Whether the body may contain NUL bytes, as a dead letter's or binary data may.
         allow_normal_topic: Whether the topic may have type NORMAL, which takes no message group.
     """
 
@@ -250,13 +251,15 @@ def outgoing(
     Raises:
         RejectedMessageError: The event violates a limit of RocketMQ.
     """
+    properties, body = properties_and_body(message, addressee, source)
     return OutgoingMessage(
         topic=topic,
-        body=message.payload,
+        body=body,
+        allow_nul=may_be_binary(properties),
         message_group=message_group(message.aggregate_id) if deliver_at is None else None,
         key=key_of(message.message_id),
         tag=tag_of(message.event_type),
-        properties=properties_of(message, addressee, source),
+        properties=properties,
         deliver_at=deliver_at,
     )
 
@@ -284,7 +287,7 @@ def redrive_copy(
     return OutgoingMessage(
         topic=parts.topic,
         body=parts.body,
-        allow_nul=is_foreign(letter),
+        allow_nul=is_foreign(letter) or may_be_binary(properties),
         allow_normal_topic=not is_delayed,  # a CloudEvent can also come from a topic of type NORMAL
         message_group=None if is_delayed else message_group(parts.sharding_key),
         key=parts.key,

@@ -2,7 +2,7 @@
 
 ::
 
-    body             the stored payload, byte for byte
+    body             the serializer's output, byte for byte
     sharding key     the aggregate id, which selects the queue; gRPC calls it the message group
     keys, tag        the event id and type, for the broker's tools and filters
     ce_...           one property per CloudEvents attribute
@@ -17,10 +17,22 @@ from typing import Final, NamedTuple
 import attrs
 
 from pragmatic_ddd._plain_text import escape_controls
-from pragmatic_ddd.application.events import Addressee, ReceivedEvent, attributes_of, received_event
+from pragmatic_ddd.application.events import (
+    Addressee,
+    ReceivedEvent,
+    attributes_and_body,
+    attributes_of,
+    received_event,
+)
 from pragmatic_ddd.application.events.consumption import UnreadableBodyError
 from pragmatic_ddd.application.events.formats import restored, without_redrive_mark
-from pragmatic_ddd.application.events.wire_format import ATTRIBUTES, DEAD_LETTER_AT, TYPE
+from pragmatic_ddd.application.events.payloads import JSON, is_json
+from pragmatic_ddd.application.events.wire_format import (
+    ATTRIBUTES,
+    DATACONTENTTYPE,
+    DEAD_LETTER_AT,
+    TYPE,
+)
 from pragmatic_ddd.ports.consumer import InboundMessage, RawT
 from pragmatic_ddd.ports.foreign_message import ForeignMessage
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
@@ -135,10 +147,21 @@ def received(message: ReceivedMessage) -> ReceivedEvent:
     )
 
 
-def properties_of(message: OutboxMessage, addressee: Addressee, source: str) -> dict[str, str]:
-    """Return the properties of an event's message."""
-    attributes = attributes_of(message, addressee, source=source)
-    return {_PROPERTY_OF[name]: value for name, value in attributes.items()}
+def properties_and_body(
+    message: OutboxMessage, addressee: Addressee, source: str
+) -> tuple[dict[str, str], bytes]:
+    """Return the properties and the body of an event's message."""
+    attributes, body = attributes_and_body(message, addressee, source=source)
+    if not body:  # RocketMQ rejects an empty body, and consumers can read the stored form too
+        attributes = attributes_of(message, addressee, source=source)
+        body = message.payload
+    return {_PROPERTY_OF[name]: value for name, value in attributes.items()}, body
+
+
+def may_be_binary(properties: Mapping[str, str]) -> bool:
+    """Return whether a message's content type is not JSON, so that NUL can be part of its body."""
+    content_type = properties.get(_PROPERTY_OF[DATACONTENTTYPE]) or JSON
+    return content_type != JSON and not is_json(content_type)
 
 
 def key_of(message_id: str) -> str:

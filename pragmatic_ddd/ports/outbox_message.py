@@ -69,7 +69,8 @@ class OutboxMessage:
         event_index: Zero-based position among the events of that version.
         event_type: Stable name of the event's class.
         event_version: Schema version of the payload.
-        payload: UTF-8 JSON; exactly these bytes are sent.
+        payload: The serializer's output, if that is UTF-8 text. Binary output is held as base64,
+            and ``pragmatic_ddd.application.events.body_of`` returns it.
         headers: String headers for brokers and consumers.
     """
 

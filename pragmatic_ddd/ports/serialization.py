@@ -15,15 +15,20 @@ T = TypeVar("T")
 
 
 class IEventSerializer(Protocol):
-    """Turns events into UTF-8 JSON and back, without loss. Thread-safe.
+    """Turns events into bytes and back, without loss. Thread-safe.
 
-    Implementations must pass ``EventSerializerContract``. Names are looked up in a registry:
-    message content never causes code to be imported or executed.
+    The bytes are UTF-8 JSON, unless the serializer has the optional attribute ``content_type``: a
+    string such as ``"application/msgpack"``. With a type other than JSON, it may write any bytes.
+    A serializer with the attribute receives the payloads of every content type.
+
+    Implementations must pass ``SerializerRoundTripContract``, and those that write the default
+    JSON format also ``EventSerializerContract``. Names are looked up in a registry: message content
+    never causes code to be imported or executed.
     """
 
     @abstractmethod
     def serialize(self, event: DomainEvent) -> bytes:
-        """Return the event as UTF-8 JSON without NUL bytes; it need not be registered.
+        """Return the event in the serializer's format; it need not be registered.
 
         Raises:
             EventSerializationError: A value would not read back equal, as its declared type. The

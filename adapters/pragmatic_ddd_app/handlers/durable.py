@@ -20,6 +20,7 @@ from pragmatic_ddd.application.durable.subscribers import (
     DurableSubscriber,
     ThreadWorkers,
 )
+from pragmatic_ddd.application.events.payloads import FORMAT_HEADERS
 from pragmatic_ddd.domain import Job
 from pragmatic_ddd.errors import ConcurrencyError, SubscriptionError
 from pragmatic_ddd.ports import OutboxMessage, message_headers
@@ -36,6 +37,7 @@ from pragmatic_ddd_sqlalchemy.inbox.handler_transaction import CONNECTION_SLOT, 
 from pragmatic_ddd_sqlalchemy.statements.inbox_sql import InboxSql
 
 _PER_MESSAGE_HEADERS = OWN_HEADERS | {
+    *FORMAT_HEADERS,
     message_headers.CORRELATION_ID,
     message_headers.CAUSATION_ID,
     message_headers.TRACEPARENT,

@@ -4,6 +4,7 @@ from collections.abc import Callable, Container
 
 import attrs
 
+from pragmatic_ddd.application.events.payloads import ENCODING_HEADER
 from pragmatic_ddd.application.outbox import EventEncoding
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.domain.constructor_check import is_read_here
@@ -23,6 +24,7 @@ class ApplicationEncoding(EventEncoding):
         has_custom_serializer: Whether the program has given the serializer.
         size_remedy: How to send a larger event.
         check: Raises ``EventSerializationError`` for a message that cannot be sent, and may warn.
+        uses_cdc: Whether a connector sends the stored payloads, which it cannot decode.
     """
 
     event_names: frozenset[str]
@@ -30,6 +32,7 @@ class ApplicationEncoding(EventEncoding):
     has_custom_serializer: bool = False
     size_remedy: str
     check: Callable[[OutboxMessage], None] | None = None
+    uses_cdc: bool = False
 
     def encode(self, event: DomainEvent, *, aggregate_type: str) -> OutboxMessage:
         reject_in_read_model("raise or schedule an event")
@@ -44,6 +47,13 @@ class ApplicationEncoding(EventEncoding):
             message = super().encode(event, aggregate_type=aggregate_type)
         finally:
             is_read_here.reset(token)
+        if self.uses_cdc and ENCODING_HEADER in message.headers:
+            reason = (
+                f"{type(self.serializer).__name__} wrote binary data (empty, not UTF-8, or with "
+                "NUL), which change data capture cannot send: write text, or set outbox.mode "
+                "to relay"
+            )
+            raise EventSerializationError(event.event_type, "", reason)
         if self.check is not None:
             self.check(message)
         return message

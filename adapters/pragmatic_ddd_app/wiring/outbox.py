@@ -204,6 +204,7 @@ class Wiring:
             read_events=self.messaging.read_events,
             has_custom_serializer=self.messaging.has_custom_serializer,
             size_remedy=remedy,
+            uses_cdc=self.store.mode is not OutboxMode.RELAY,
             check=functools.partial(self._check_message, checks) if checks else None,
         )
 

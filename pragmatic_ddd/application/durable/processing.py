@@ -62,6 +62,7 @@ from pragmatic_ddd.application.durable.transaction_record import UNDONE_COMMIT
 from pragmatic_ddd.application.event_origin import with_origin
 from pragmatic_ddd.application.events.decoding_errors import is_invalid_event, outage_behind
 from pragmatic_ddd.application.events.handler_errors import release_frames
+from pragmatic_ddd.application.events.payloads import body_of
 from pragmatic_ddd.application.events.retries import error_line
 from pragmatic_ddd.application.logs.log_fields import delivery_fields
 from pragmatic_ddd.application.logs.permanent_failures import failure_level
@@ -335,7 +336,7 @@ class _Attempt:
                 continue
             try:
                 event = self.processor.serializer.deserialize(
-                    message.payload,
+                    body_of(message),
                     event_type=message.event_type,
                     event_version=message.event_version,
                 )

@@ -101,7 +101,15 @@ class FieldFilter:
         return sa.and_(*may_match) | may_be_unreadable
 
     def matches(self, document: Mapping[str, object]) -> bool:
-        """Return whether a payload has all the values."""
+        """Return whether a payload has all the values, or the event in its envelope has."""
+        if self._has_values(document):
+            return True
+        return "event_id" not in document and any(
+            isinstance(member, dict) and "event_id" in member and self._has_values(member)
+            for member in document.values()
+        )
+
+    def _has_values(self, document: Mapping[str, object]) -> bool:
         return all(
             value in _texts_at(document, name.split(".")) for name, value in self.values.items()
         )

@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Iterable
 
 import attrs
 
+from pragmatic_ddd.application.events.payloads import FORMAT_HEADERS
 from pragmatic_ddd.application.outbox.encoding import EventEncoding
 from pragmatic_ddd.domain import DomainEvent, Job
 from pragmatic_ddd.domain.events import generate_job_key, is_default_job_key
@@ -20,7 +21,9 @@ _OF_THE_FIRST_RUN = (
     message_headers.TRACESTATE,
     message_headers.OCCURRED_AT,
     message_headers.REDRIVEN,
+    *FORMAT_HEADERS,
 )
+_OF_THE_PAYLOAD = FORMAT_HEADERS | {message_headers.OCCURRED_AT}
 
 
 @attrs.frozen(kw_only=True)
@@ -67,6 +70,7 @@ class JobDeclarations:
         headers = {
             name: value for name, value in message.headers.items() if name not in _OF_THE_FIRST_RUN
         }
+        headers |= {name: copy.headers[name] for name in _OF_THE_PAYLOAD if name in copy.headers}
         headers.setdefault(message_headers.CORRELATION_ID, message.message_id)
         headers[message_headers.CAUSATION_ID] = message.message_id
         return attrs.evolve(copy, headers=headers)
