@@ -88,7 +88,9 @@ def _run_with_dependencies(
         tasks = [*tasks, _Task("rocketmq library", native_library.provide, "ready")]
     if len(chosen) == len(services()) and debian.can_install():
         # Tests start these themselves.
-        needs.append({"chromium": "chromium", "pgbouncer": "pgbouncer"})
+        needs.append(
+            {"chromium": "chromium", "nats-server": "nats-server", "pgbouncer": "pgbouncer"}
+        )
     try:
         debian.install(needs)
     except ServiceError as error:

@@ -9,6 +9,7 @@ from tests.services.connect import KafkaConnect
 from tests.services.kafka import Kafka
 from tests.services.mariadb import MariaDb, MariaDbForCdc
 from tests.services.mysql import MySql
+from tests.services.nats import Nats
 from tests.services.pgbouncer import PgBouncer
 from tests.services.port import Port
 from tests.services.postgresql import PostgreSql, PostgreSqlForCdc
@@ -25,6 +26,7 @@ _SERVERS = {
         MariaDb,
         MariaDbForCdc,
         MySql,
+        Nats,
         PgBouncer,
         PostgreSql,
         PostgreSqlForCdc,
@@ -41,9 +43,9 @@ def disposable(name: str, folder: Path, **options: object) -> Iterator[Service]:
     """Start a server on free ports, and kill it on exit.
 
     Args:
-        name: ``connect``, ``kafka``, ``mariadb``, ``mariadb-cdc``, ``mysql``, ``pgbouncer``,
-            ``postgresql``, ``postgresql-cdc``, ``rabbitmq``, ``rabbitmq4``, ``redis`` or
-            ``rocketmq-proxy``.
+        name: ``connect``, ``kafka``, ``mariadb``, ``mariadb-cdc``, ``mysql``, ``nats``,
+            ``pgbouncer``, ``postgresql``, ``postgresql-cdc``, ``rabbitmq``, ``rabbitmq4``,
+            ``redis`` or ``rocketmq-proxy``.
         folder: The folder for its data and log. The data survives a restart.
         **options: For ``connect``, the keyword arguments of ``KafkaConnect``. Give each
             cluster a unique name. For ``pgbouncer``, those of ``PgBouncer``.

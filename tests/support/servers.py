@@ -211,6 +211,7 @@ _SERVER_PROBES: dict[str, Callable[[], bool]] = {
 _PROBES: dict[str, Callable[[], bool]] = {
     **_SERVER_PROBES,
     "chromium": lambda: chromium() is not None,
+    "nats": lambda: bool(shutil.which("nats-server") or shutil.which("/usr/sbin/nats-server")),
     "pgbouncer": lambda: bool(shutil.which("pgbouncer") or shutil.which("/usr/sbin/pgbouncer")),
     "remoting-python": lambda: remoting_python().exists(),
     "grpc-python": lambda: grpc_python().exists(),
