@@ -3,19 +3,17 @@
 import datetime as dt
 import re
 
+from pragmatic_ddd.application.logs.log_lines import (
+    without_passwords as without_passwords,  # noqa: PLC0414  # the core needs it too
+)
+
 _UNITS = (("d", 86400), ("h", 3600), ("min", 60), ("s", 1))
-_PASSWORD = re.compile(r"(://[^\s:/]*:)\S*(?=@)|(password=)[^\s&]+", re.IGNORECASE)
 # What precedes the name of the subscriber that failed, in process and behind a broker.
 # A stored format: see ADR 0040.
 _PREAMBLE = re.compile(
     r"^EventPublishError: event \S+ was not delivered in-process: "
     r"|^[\w.]*SubscribersFailedError: event \S+ \S+ failed in subscriber "
 )
-
-
-def without_passwords(text: str) -> str:
-    """Mask the password of each URL and connection string."""
-    return _PASSWORD.sub(r"\1\2***", text)
 
 
 def without_preamble(error: str) -> str:

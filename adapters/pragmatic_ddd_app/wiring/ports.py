@@ -24,6 +24,7 @@ from pragmatic_ddd.ports import (
 )
 from pragmatic_ddd_app.service_scope import ReservedPortError
 from pragmatic_ddd_app.wiring.brokers import broker_class_of, is_broker_config
+from pragmatic_ddd_app.wiring.own_adapter import TopicsInPorts
 from pragmatic_ddd_local import InMemoryEventManager
 from pragmatic_ddd_orjson import EventTypeRegistry
 from pragmatic_ddd_punq.core_services import Registration, registered_classes, registrations_of
@@ -64,9 +65,11 @@ def options_with_ports(options: _Options, ports: punq.Container) -> Iterator[_Op
     is_custom = event_manager is not None and not _is_built_in(event_manager)
     completed = {**options, "container": ports, "event_manager": _configured(ports, event_manager)}
     for port, argument in _ARGUMENTS.items():
+        if not _registration(ports, port):
+            continue
         if port is ITopicResolver and is_custom:
-            continue  # the program or punq passes it to that event manager
-        if _registration(ports, port):
+            completed[argument] = TopicsInPorts(functools.partial(_resolve, ports, port))
+        else:
             completed[argument] = _resolve(ports, port)
     _warn_of_unused_parts(completed, ports)
     yield completed

@@ -1,6 +1,20 @@
-"""The consumer engine, which handles the messages that a broker adapter receives."""
+"""The base class of a broker adapter, and the engine that handles the messages that it receives."""
 
+import typing
+
+from pragmatic_ddd import _lazy_exports
 from pragmatic_ddd.application.consumer.engine import ConsumerEngine
 from pragmatic_ddd.application.consumer.processing import MessageProcessor
 
-__all__ = ["ConsumerEngine", "MessageProcessor"]
+if typing.TYPE_CHECKING or not _lazy_exports.defer(__name__):
+    from pragmatic_ddd.application.consumer.adapter import BrokerAdapter
+    from pragmatic_ddd.application.consumer.adapter_config import BrokerAdapterConfig
+    from pragmatic_ddd.application.consumer.wire_message import WireMessage
+
+__all__ = [
+    "BrokerAdapter",
+    "BrokerAdapterConfig",
+    "ConsumerEngine",
+    "MessageProcessor",
+    "WireMessage",
+]

@@ -1,6 +1,7 @@
 """Formats errors and log records so that each takes one line of a process's output."""
 
 import logging
+import re
 from collections.abc import Iterator
 from types import TracebackType
 
@@ -10,6 +11,7 @@ _MAX_LINE_LENGTH = 1000
 _MEMBERS_LENGTH = 850  # leaves room in a line for the group's own text
 _MIN_MEMBER_LENGTH = 100
 _INDENT = "    "
+_PASSWORD = re.compile(r"(://[^\s:/]*:)\S*(?=@)|(password=)[^\s&]+", re.IGNORECASE)
 
 _ExcInfo = tuple[type[BaseException], BaseException, TracebackType | None] | tuple[None, None, None]
 
@@ -38,6 +40,11 @@ def one_line(text: str, max_length: int = _MAX_LINE_LENGTH) -> str:
     """Collapse text to one line and truncate it to a readable length."""
     line = " ".join(text.split())
     return line if len(line) <= max_length else f"{line[: max_length - 1]}…"
+
+
+def without_passwords(text: str) -> str:
+    """Mask the password of each URL and connection string."""
+    return _PASSWORD.sub(r"\1\2***", text)
 
 
 class OneLineFormatter(logging.Formatter):

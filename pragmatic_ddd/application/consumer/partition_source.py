@@ -1,0 +1,183 @@
+"""One partition of a ``BrokerAdapter``'s topic, as a source of the consumer engine."""
+
+import contextlib
+import functools
+import time
+import zlib
+from collections.abc import Awaitable, Sequence
+from typing import Final, Protocol
+
+import attrs
+
+from pragmatic_ddd.application.consumer.adapter_connection import (
+    AdapterConnection,
+    ConnectionLostError,
+    NotConnectedError,
+)
+from pragmatic_ddd.application.consumer.wire_message import WireMessage, attributes_in, header_value
+from pragmatic_ddd.application.events import wire_format as wire
+from pragmatic_ddd.application.events.dead_letter_headers import dead_letter_headers
+from pragmatic_ddd.application.events.formats import restored
+from pragmatic_ddd.errors import SourceUnavailableError
+from pragmatic_ddd.ports.consumer import Failure, ILanes, InboundMessage
+from pragmatic_ddd.ports.foreign_message import ForeignMessage
+
+_WAIT_SECONDS: Final = 0.5
+_MIN_POLL_SECONDS: Final = 0.05  # for an adapter whose `receive` does not wait
+
+
+class IMovesMessages(Protocol):
+    """The methods of ``BrokerAdapter`` that a consumer calls."""
+
+    def subscribe(self, topic: str, partition: int, group: str) -> Awaitable[None] | None:
+        """See ``BrokerAdapter``."""
+
+    def receive(
+        self, topic: str, partition: int, group: str
+    ) -> Awaitable[Sequence[WireMessage]] | Sequence[WireMessage]:
+        """See ``BrokerAdapter``."""
+
+    def acknowledge(self, message: WireMessage) -> Awaitable[None] | None:
+        """See ``BrokerAdapter``."""
+
+    def release(self, message: WireMessage) -> Awaitable[None] | None:
+        """See ``BrokerAdapter``."""
+
+    def send(self, topic: str, partition: int, message: WireMessage) -> Awaitable[str] | str:
+        """See ``BrokerAdapter``."""
+
+
+@attrs.frozen
+class Received:
+    """A message, and the number of the connection that delivered it."""
+
+    message: WireMessage
+    connection: int
+
+
+@attrs.define(eq=False, kw_only=True)
+class PartitionSource:
+    """An ``IMessageSource`` with one lane.
+
+    It receives only when that lane is empty. Otherwise, a broker that redelivers after a timeout
+    would fill the lane with copies of a slow message.
+    """
+
+    adapter: IMovesMessages
+    connection: AdapterConnection
+    topic: str
+    partition: int
+    group: str
+    _lanes: ILanes[Received] = attrs.field(init=False, repr=False)
+    _subscribed_on: int | None = attrs.field(default=None, init=False)
+
+    @property
+    def name(self) -> str:
+        """See ``IMessageSource``."""
+        return f"consumer of {self.topic}/{self.partition}"
+
+    def open(self, lanes: ILanes[Received]) -> None:
+        """Subscribe before the start ends, because some brokers keep nothing for a new group."""
+        self._lanes = lanes
+        with contextlib.suppress(SourceUnavailableError):  # `receive` repeats and reports it
+            self._subscription()
+
+    def receive(self) -> None:
+        """Add the next messages, once the previous ones are acknowledged."""
+        lanes = self._lanes
+        number = self._subscription()
+        if not lanes.wait_until(lambda: lanes.is_open and not lanes.size(self.name), _WAIT_SECONDS):
+            return
+        next_poll = time.monotonic() + _MIN_POLL_SECONDS
+        messages = self.connection.call(self.adapter.receive, *self._position, on=number)
+        try:
+            inbound = [self._inbound(Received(message, number)) for message in messages]
+        except Exception as error:
+            # On this connection, later messages would overtake the ones that cannot be added.
+            self.connection.drop(number, "receive returned an invalid result")
+            raise TypeError(
+                "receive must return a list of WireMessage with text headers"
+            ) from error
+        lanes.add(inbound)
+        if not inbound:
+            lanes.wait_until(lambda: not lanes.is_open, next_poll - time.monotonic())
+
+    def holds(self, message: InboundMessage[Received]) -> bool:
+        """Return whether the connection that delivered a message is still in use."""
+        return message.raw.connection == self.connection.number
+
+    def acknowledge(self, messages: Sequence[InboundMessage[Received]]) -> None:
+        """Acknowledge in order. After a failure, reconnect, so that the broker redelivers."""
+        for inbound in messages:
+            received = inbound.raw
+            try:
+                self.connection.call(
+                    self.adapter.acknowledge, received.message, on=received.connection
+                )
+            except SourceUnavailableError as error:
+                self.connection.drop(received.connection, str(error))
+                raise
+
+    def release(self, messages: Sequence[InboundMessage[Received]]) -> None:
+        """Release in order. The broker itself takes back the messages of a failed connection."""
+        for inbound in messages:
+            received = inbound.raw
+            with contextlib.suppress(NotConnectedError, ConnectionLostError):
+                self.connection.call(self.adapter.release, received.message, on=received.connection)
+
+    def dead_letter(self, message: InboundMessage[Received], failure: Failure) -> None:
+        """Send a copy to the first partition of the group's dead-letter topic."""
+        original = message.raw.message
+        details = {**dead_letter_headers(failure), "dead_letter_topic": self.topic}
+        added_headers = {name: header_value(text) for name, text in details.items()}
+        letter = WireMessage({**original.headers, **added_headers}, original.body)
+        self.connection.call(self.adapter.send, self.group + wire.DEAD_LETTER_SUFFIX, 0, letter)
+
+    def wake(self) -> None:
+        """Do nothing, because the adapter's ``receive`` returns within a second."""
+
+    def close(self) -> None:
+        """Do nothing, because the event manager closes the connection."""
+
+    @property
+    def _position(self) -> tuple[str, int, str]:
+        return self.topic, self.partition, self.group
+
+    def _subscription(self) -> int:
+        """Subscribe once on each connection, and return the number of the current one."""
+        number = self.connection.current()
+        if self._subscribed_on != number:
+            # The broker redelivers these messages, and their handles are no longer valid.
+            self._lanes.revoke()
+            self.connection.call(self.adapter.subscribe, *self._position, on=number)
+            self._subscribed_on = number
+        return number
+
+    def _inbound(self, received: Received) -> InboundMessage[Received]:
+        message = received.message
+        attributes = attributes_in(message.headers)
+        label = message.id or attributes.get(wire.ID) or "without an id"
+        where = f"message {label} of {self.topic}/{self.partition}"
+        return InboundMessage(
+            raw=received,
+            # The engine skips a message whose key it has just handled. The content keeps that safe
+            # with an adapter whose ids are not unique.
+            key=f"{where} {attributes.get(wire.ID)} {zlib.crc32(message.body)}",
+            lane=self.name,
+            description=where,
+            event_type=attributes.get(wire.TYPE, ""),
+            read=functools.partial(
+                wire.received_event,
+                attributes,
+                message.body,
+                where=where,
+                topic=self.topic,
+                redriven=wire.DEAD_LETTER_AT in message.headers,
+            ),
+            as_foreign=lambda: restored(
+                ForeignMessage(
+                    body=message.body, topic=self.topic, id=message.id, headers=message.headers
+                ),
+                attributes,
+            ),
+        )
