@@ -20,6 +20,7 @@ _EXPORTING_MODULES = (
     "pragmatic_ddd/errors.py",
     "adapters/*/__init__.py",
     "adapters/*/column_types/__init__.py",
+    "adapters/pragmatic_ddd_pytest/broker_adapter.py",
     "adapters/pragmatic_ddd_sqlalchemy/errors.py",
     "adapters/pragmatic_ddd_sqlalchemy/migrations.py",
 )

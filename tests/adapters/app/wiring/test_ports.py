@@ -6,7 +6,6 @@ import attrs
 import punq
 import pytest
 
-from examples.broker_adapter import QueueEventManager
 from pragmatic_ddd import IUnitOfWork
 from pragmatic_ddd.application.configuration import MappingConfigurationSource
 from pragmatic_ddd.application.outbox import OutboxRelay, OutboxRelayConfig
@@ -27,6 +26,7 @@ from pragmatic_ddd_pytest import OutboxTester
 from pragmatic_ddd_rocketmq import RocketMqConfig, RocketMqEventManager
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, make_sqlite_safe, outbox_table
 from tests.adapters.app.shop import Base, Order, Paid, Shipped, an_app, database
+from tests.compat.released_adapter import QueueEventManager
 from tests.support.brokers.topics import only
 from tests.support.warning_codes import warning_codes
 

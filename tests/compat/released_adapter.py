@@ -1,9 +1,7 @@
-"""A broker adapter for an in-process queue, which stands for your broker's client.
+"""The example of a broker adapter from 1.0.0rc1, which users have copied. Do not update it.
 
-In a clone, run pip install ".[app]", then run this file. It needs no server.
+An in-process queue stands for the broker's client.
 """
-
-# ruff: noqa: ARG002  # a real broker needs the arguments that this queue ignores
 
 import datetime as dt
 import functools
