@@ -17,6 +17,7 @@ from opentelemetry.trace import TracerProvider
 from pragmatic_ddd.application.durable.config import is_postponement
 from pragmatic_ddd.application.inputs.arguments import check_port, check_type, safe_repr
 from pragmatic_ddd.application.outbox.encoding import HeaderSource, headers_from
+from pragmatic_ddd.application.outbox.sending.ordered import is_pipelined
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.domain.callables import check_synchronous
 from pragmatic_ddd.ports import IEventManager
@@ -114,8 +115,7 @@ class Tracing:
         check_port("manager", manager, IEventManager)
         if issubclass(type(manager), TracedEventManager):
             return manager
-        is_pipelined = callable(getattr(type(manager), "publish_many", None))
-        proxy = TracedPipelinedEventManager if is_pipelined else TracedEventManager
+        proxy = TracedPipelinedEventManager if is_pipelined(manager) else TracedEventManager
         return cast("ManagerT", proxy(manager, self._spans))
 
     def process_span(

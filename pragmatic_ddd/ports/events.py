@@ -68,7 +68,8 @@ class IPipelinedEventPublisher(IStoredEventPublisher, Protocol):
     """A publisher that can have many messages in flight. The relay sends it pipelined batches.
 
     ``longest_call`` also bounds ``publish_many``. The eager publisher still calls
-    ``publish_stored`` for each message, so a subclass that wraps one method must wrap both.
+    ``publish_stored`` for each message. A subclass that overrides ``publish_stored`` gets batches
+    only if it also defines ``publish_many``, so that it sees every message.
     """
 
     @abstractmethod

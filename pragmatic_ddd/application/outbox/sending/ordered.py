@@ -41,10 +41,11 @@ from pragmatic_ddd.ports.outbox_message import ClaimedMessage, OutboxMessage
 _logger = logging.getLogger(__name__)
 
 _Lane = deque[ClaimedMessage]
+_PublishRuns = Callable[[Sequence[Sequence[OutboxMessage]]], Sequence[Sequence[object]]]
 
 # Bounds the work per call if a publisher accepts only a few messages of each run.
 _MAX_RUN_LENGTH = 500
-_BYPASSED_BY_RUNS = frozenset({"publish_stored", "publish_many", "_send"})
+_PUBLISHING_METHODS = frozenset({"publish_stored", "publish_many", "_send"})
 
 
 def lanes(claimed: Iterable[ClaimedMessage]) -> list[list[ClaimedMessage]]:
@@ -263,25 +264,33 @@ def join(task: Task, outcome: BatchResults) -> None:
 
 
 def is_pipelined(publisher: IStoredEventPublisher) -> TypeGuard[IPipelinedEventPublisher]:
-    """Return whether an event manager can publish several messages in one call."""
-    return callable(getattr(type(publisher), "publish_many", None))
+    """Return whether an event manager has ``publish_many``, and that would bypass no override."""
+    has_method = callable(getattr(type(publisher), "publish_many", None))
+    return has_method and _bypasses_no_override(publisher, "publish_many")
 
 
 def publishes_runs(publisher: IStoredEventPublisher) -> bool:
-    """Return whether ``publish_runs`` may be called now, and would bypass no override.
-
-    A subclass or wrapper that intercepts another publishing method must define ``publish_runs``
-    too. Otherwise it gets no runs, so that it still sees every message.
-    """
+    """Return whether ``publish_runs`` may be called now, and would bypass no override."""
     try:
-        own = getattr(publisher, "__dict__", {})
-        for members in (own, *map(vars, type(publisher).__mro__)):
-            if "publish_runs" in members:
-                return cast("IRunPublisher", publisher).publishes_runs is True
-            if not _BYPASSED_BY_RUNS.isdisjoint(members):
-                break
+        if _bypasses_no_override(publisher, "publish_runs"):
+            return cast("IRunPublisher", publisher).publishes_runs is True
     except Exception:  # the claimed messages must still be sent or released
         _logger.exception("outbox: publishes_runs raised an error; sending without runs")
+    return False
+
+
+def _bypasses_no_override(publisher: IStoredEventPublisher, batch_method: str) -> bool:
+    """Return whether a method is defined at least as late as every other publishing method.
+
+    An instance, subclass or wrapper that intercepts another one must define this method too.
+    Otherwise it gets no batches, so that it still sees every message.
+    """
+    own = getattr(publisher, "__dict__", {})
+    for members in (own, *map(vars, type(publisher).__mro__)):
+        if batch_method in members:
+            return True
+        if not _PUBLISHING_METHODS.isdisjoint(members):
+            break
     return False
 
 
@@ -337,9 +346,14 @@ class PipelinedStrategy:
         waiting = [deque(lane) for lane in lanes(claimed)]
         try:
             limit = _MAX_RUN_LENGTH if publishes_runs(self.publisher) else 1
+            # A program can replace publish_stored on the instance after the relay has started.
+            sends_singly = limit == 1 and not is_pipelined(self.publisher)
             while waiting and not stopped():
                 sender.call = waiting[0][0], time.monotonic()
-                waiting = self._send_runs(waiting, limit, outcome)
+                if sends_singly:
+                    waiting[:1] = self._send_runs(waiting[:1], limit, outcome, self._publish_one)
+                else:
+                    waiting = self._send_runs(waiting, limit, outcome, self._publish)
         except Exception as error:  # keep the confirmations so far
             _logger.exception(
                 "outbox %s failed; releasing the remaining messages", self.classifier.path
@@ -354,7 +368,7 @@ class PipelinedStrategy:
         outcome.untried += outcome.missing(claimed)
 
     def _send_runs(
-        self, waiting: Sequence[_Lane], limit: int, outcome: BatchResults
+        self, waiting: Sequence[_Lane], limit: int, outcome: BatchResults, publish: _PublishRuns
     ) -> list[_Lane]:
         """Send up to ``limit`` messages of each lane and return the lanes that can continue."""
         sendable = [lane for lane in waiting if self._may_be_sent(lane[0], outcome)]
@@ -362,7 +376,7 @@ class PipelinedStrategy:
         heads = [lane[0] for lane in sendable]
         token = current_send.set(SendContext(self.store, heads, self.monotonic))
         try:
-            results = self._publish(runs) if runs else []
+            results = publish(runs) if runs else []
         finally:
             current_send.reset(token)
         return self._record_responses(sendable, results, outcome)
@@ -420,6 +434,16 @@ class PipelinedStrategy:
                 break
             run.append(successor.message)
         return run
+
+    def _publish_one(self, runs: Sequence[Sequence[OutboxMessage]]) -> Sequence[Sequence[object]]:
+        """Return the response to the only message."""
+        ((message,),) = runs
+        try:
+            return [[self.publisher.publish_stored(message)]]
+        except BaseException as error:  # including SystemExit
+            if is_user_interrupt(error):
+                raise
+            return [[error]]
 
     def _publish(self, runs: Sequence[Sequence[OutboxMessage]]) -> Sequence[Sequence[object]]:
         """Return responses to a non-empty prefix of each run, even if the publisher misbehaves."""

@@ -1,0 +1,194 @@
+"""A subclass or a wrapper of an event manager sees every message, and loses no option."""
+
+import datetime as dt
+
+import attrs
+import pytest
+import sqlalchemy as sa
+from opentelemetry.sdk.trace import TracerProvider
+
+from pragmatic_ddd import IEventManager
+from pragmatic_ddd.application.outbox.sending.ordered import is_pipelined, publishes_runs
+from pragmatic_ddd.errors import ConfigurationError, EventPublishError
+from pragmatic_ddd_app import Application
+from pragmatic_ddd_local import CountingMetrics, InMemoryEventManager
+from pragmatic_ddd_opentelemetry import Tracing
+from pragmatic_ddd_redis import RedisStreamsEventManager
+from tests.support.custom_broker import custom_broker, topics_with
+from tests.support.durable.service import Step, publish
+from tests.support.shops.redis import a_client, a_config, entries, forget, unique
+from tests.support.waiting import eventually
+
+
+def signed(message):
+    return attrs.evolve(message, headers={**message.headers, "signature": "valid"})
+
+
+class SigningSubclass(RedisStreamsEventManager):
+    def publish_stored(self, message):
+        return super().publish_stored(signed(message))
+
+
+class SigningWrapper:
+    def __init__(self, inner):
+        self._inner = inner
+
+    def publish_stored(self, message):
+        return self._inner.publish_stored(signed(message))
+
+    def __getattr__(self, name):
+        return getattr(self._inner, name)
+
+
+class PlainSubclass(RedisStreamsEventManager):
+    pass
+
+
+def sign_on_instance(manager):
+    original = manager.publish_stored
+    manager.publish_stored = lambda message: original(signed(message))
+    return manager
+
+
+SIGNING = {
+    "subclass": SigningSubclass,
+    "instance attribute": lambda *arguments: sign_on_instance(PlainSubclass(*arguments)),
+    "wrapper": lambda *arguments: SigningWrapper(RedisStreamsEventManager(*arguments)),
+}
+
+
+@pytest.fixture
+def service(tmp_path):
+    engine = sa.create_engine(f"sqlite:///{tmp_path}/shop.db")
+
+    def create(event_manager, **options):
+        metadata = sa.MetaData()
+        options = {"settings": {"outbox.poll-interval": "50ms"}, "tracing": False} | options
+        app = Application.service(
+            "shop", engine, metadata=metadata, events=[Step], event_manager=event_manager, **options
+        )
+        metadata.create_all(engine)
+        return app
+
+    yield create
+    engine.dispose()
+
+
+@pytest.fixture
+def topic():
+    topic = unique("signed")
+    yield topic
+    with a_client() as client:
+        forget(client, topic)
+
+
+def on_redis(kind, topic):
+    return lambda serializer: kind(a_config(partitions=1), serializer, topics_with(topic))
+
+
+def signatures(topic, count):
+    with a_client() as client:
+        eventually(lambda: len(entries(client, topic)) >= count)
+        return [b"signature" in fields.get(b"ce_headers", b"") for fields in entries(client, topic)]
+
+
+@pytest.mark.service("redis")
+@pytest.mark.parametrize("is_traced", [False, True], ids=["plain", "traced"])
+@pytest.mark.parametrize("kind", SIGNING.values(), ids=SIGNING)
+def test_an_override_sees_the_messages_of_both_paths(service, topic, kind, is_traced):
+    def create(serializer):
+        manager = on_redis(kind, topic)(serializer)
+        return Tracing(TracerProvider()).event_manager(manager) if is_traced else manager
+
+    writer = service(create, roles=[])
+    publish(writer, "a b c")
+    with service(create, roles=["relay"]):
+        assert signatures(topic, 3) == [True] * 3
+        publish(writer, "d1 d2 d3")
+        assert signatures(topic, 6) == [True] * 6
+    with service(create, roles=["write"]) as app:
+        publish(app, "e1 e2 f")
+        assert signatures(topic, 9) == [True] * 9
+
+
+@pytest.mark.service("redis")
+def test_an_override_after_the_start_sees_each_message_and_can_fail_it(service, topic):
+    create = on_redis(PlainSubclass, topic)
+    with service(create, roles=["relay"]) as app:
+        sign = sign_on_instance(app.event_manager).publish_stored
+
+        def reject_b(message):
+            if message.aggregate_id == "b":
+                raise EventPublishError(message.message_id, topic, "it has no key")
+            return sign(message)
+
+        app.event_manager.publish_stored = reject_b
+        publish(service(create, roles=[]), "a1 a2 b1 b2 c")
+
+        assert signatures(topic, 3) == [True] * 3
+        assert app.wait_until_idle(dt.timedelta(milliseconds=100)) is False
+        assert signatures(topic, 3) == [True] * 3
+
+
+@pytest.mark.parametrize(
+    ("package", "name"),
+    [
+        ("kafka", "KafkaEventManager"),
+        ("rabbitmq", "RabbitMqEventManager"),
+        ("redis", "RedisStreamsEventManager"),
+        ("rocketmq", "RocketMqEventManager"),
+        ("rocketmq_grpc", "RocketMqGrpcEventManager"),
+    ],
+)
+def test_only_an_override_ends_the_batches_of_a_built_in_manager(package, name):
+    module = pytest.importorskip(f"pragmatic_ddd_{package}.event_manager", exc_type=ImportError)
+    built_in = getattr(module, name)
+    members = {"publishes_runs": True}
+    plain = object.__new__(type("Plain", (built_in,), members))
+    signing = object.__new__(type("Signing", (built_in,), members | {"publish_stored": signed}))
+
+    assert is_pipelined(plain) or publishes_runs(plain)
+    assert not is_pipelined(signing)
+    assert not publishes_runs(signing)
+
+
+def test_a_forwarding_wrapper_gets_the_metrics_and_formats(service):
+    metrics = CountingMetrics()
+
+    app = service(
+        lambda serializer: SigningWrapper(custom_broker("orders")(serializer)),
+        metrics=metrics,
+        formats={"orders": lambda _: None},
+    )
+
+    with app:
+        assert app.event_manager.metrics is metrics
+        assert list(app.event_manager.formats) == ["orders"]
+
+
+@pytest.mark.parametrize(
+    ("forwarded", "missing"),
+    [((), "store_with and intake_group"), (("store_with",), "intake_group")],
+)
+def test_the_error_names_the_members_that_a_wrapper_lacks(service, forwarded, missing):
+    def create(serializer):
+        inner = custom_broker("orders")(serializer)
+        names = [*IEventManager.__abstractmethods__, *forwarded]
+        return type("Explicit", (), {name: getattr(inner, name) for name in names})()
+
+    with pytest.raises(ConfigurationError, match=f"Explicit .* lacks {missing} of IStoresMessages"):
+        service(create)
+
+
+def test_a_wrapped_in_memory_manager_needs_non_durable_subscribers(service):
+    managers = []
+
+    def create(serializer):
+        managers.append(InMemoryEventManager(serializer))
+        return SigningWrapper(managers[-1])
+
+    with pytest.raises(ConfigurationError, match=r"cannot be wrapped.*durable=False"):
+        service(create)
+    with service(create, durable=False) as app:
+        publish(app, "a")
+        eventually(lambda: managers[-1].published)
