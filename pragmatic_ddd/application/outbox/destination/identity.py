@@ -99,7 +99,7 @@ def destination_of(
             group = adapter.intake_group
             derived_name = f"{_CUSTOM_TOPIC_PREFIX}{adapter.config_prefix}:{topic}"
         elif not config.destination:
-            derived_name = CUSTOM_BROKER
+            derived_name = CUSTOM_BROKER  # a chosen name is compared like any other
     name = config.destination or derived_name
     if name is None:
         return None
