@@ -2,7 +2,7 @@
 
 import datetime as dt
 import functools
-from collections.abc import Collection, Coroutine
+from collections.abc import Callable, Collection, Coroutine
 from typing import Any
 
 import attrs
@@ -16,7 +16,7 @@ from pragmatic_ddd.application.capabilities import (
     IStoresMessages,
 )
 from pragmatic_ddd.application.inbox.namespaces import stored_name
-from pragmatic_ddd.application.inputs.arguments import offers
+from pragmatic_ddd.application.inputs.arguments import missing_protocol, offers
 from pragmatic_ddd.application.topic_setup import SetupResult, TopicOptions
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.errors import ConfigurationError
@@ -37,6 +37,8 @@ from pragmatic_ddd_sqlalchemy.operations.resend_review import KnownConsumers, Kn
 from pragmatic_ddd_sqlalchemy.tables import DDL
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
 
+_START_OPTION = "--from (start_from in Python)"
+
 
 @attrs.frozen
 class Administration:
@@ -48,6 +50,24 @@ class Administration:
     def tables(self) -> list[sa.Table]:
         defined = [table for table in self.wiring.metadata.tables.values() if DDL in table.info]
         return list(dict.fromkeys([self.wiring.store.table, *defined]))
+
+    def obstacle(self, protocol: Callable[..., object]) -> str | None:
+        """Return what a broker's event manager lacks for a tool that uses this protocol."""
+        messaging = self.wiring.messaging
+        return missing_protocol(messaging.inspected, protocol) if messaging.has_broker else None
+
+    def group_obstacle(self, protocol: Callable[..., object]) -> str | None:
+        """Like ``obstacle``, for a tool that also needs the name of the consumer group."""
+        messaging = self.wiring.messaging
+        obstacle = self.obstacle(protocol)
+        if (
+            obstacle is None
+            and messaging.has_broker
+            and messaging.is_custom
+            and not messaging.group
+        ):
+            return f"{type(messaging.inspected).__name__} has no config.consumer_group"
+        return obstacle
 
     def dead_letters(self) -> ConsumerDeadLetters | None:
         manager = self.wiring.messaging.inspected
@@ -133,6 +153,8 @@ class Administration:
         messaging, store = self.wiring.messaging, self.wiring.store
         manager = messaging.administrator(consumes=bool(self.subscriptions.declared))
         if options.start_from is not None:
+            if messaging.is_custom and (obstacle := self.obstacle(ISetsStartPositions)):
+                raise ConfigurationError([f"{_START_OPTION} cannot be used: {obstacle}"])
             _check_start_from(
                 manager, has_group=bool(messaging.group and self.subscriptions.declared)
             )
@@ -152,12 +174,12 @@ class Administration:
 
 
 def _check_start_from(manager: object, *, has_group: bool) -> None:
-    option = "--from (start_from in Python)"
     if not offers(manager, ISetsStartPositions):
         problem = (
-            f"{option} applies only to RocketMQ; on Kafka, set kafka.auto-offset-reset, and on "
-            "Redis, redis.new-group-starts-at"
+            f"{_START_OPTION} applies only to RocketMQ; on Kafka, set kafka.auto-offset-reset, and "
+            "on Redis, redis.new-group-starts-at"
         )
         raise ConfigurationError([problem])
     if not has_group:
-        raise ConfigurationError([f"{option} needs an application with a group and subscribers"])
+        problem = f"{_START_OPTION} needs an application with a group and subscribers"
+        raise ConfigurationError([problem])

@@ -219,9 +219,11 @@ def _queue(app: str | None, broker: str | None, group: str | None) -> ConsumerDe
                 target.mention_durable_dead_letters()
         if queue := loaded.dead_letters:
             return queue
+        obstacle = loaded.internals.dead_letter_obstacle()
+        reason = obstacle or f"{app} has no broker or no consumer group"
         raise CommandError(
-            f"this command reads a broker's dead letters, but {app} has no broker or no consumer "
-            "group; for those in the database, run `pragmatic-ddd status`",
+            f"this command reads a broker's dead letters, but {reason}; for those in the database, "
+            "run `pragmatic-ddd status`",
             USAGE_ERROR,
         )
     raise CommandError("pass either --app MODULE:NAME, or --broker URL --group NAME", USAGE_ERROR)

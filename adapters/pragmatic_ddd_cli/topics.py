@@ -110,7 +110,8 @@ def create(
     """
     if not all(name.strip() for name in broker_names or ()):
         raise CommandError("--broker-name must not be blank", USAGE_ERROR)
-    results = required_application(app, "topics create").create_topics(
+    application = required_application(app, "topics create")
+    results = application.create_topics(
         queues=queues,
         replication=replication,
         broker_names=broker_names or (),
@@ -118,17 +119,20 @@ def create(
         dry_run=dry_run,
     )
     is_ok = all(result.status is not SetupStatus.FAILED for result in results)
+    obstacle = application.internals.topic_obstacle()
+    if obstacle is not None:
+        print_remark(f"cannot create the broker's topics: {obstacle}. Create any that it needs")
     if as_json:
         print_json({"ok": is_ok, "dry_run": dry_run, "results": list(map(attrs.asdict, results))})
-    elif not results:
+    elif results:
+        rows = [(result.status, result.kind, result.name, result.detail) for result in results]
+        print_table(("STATUS", "KIND", "NAME", "DETAIL"), rows)
+        if dry_run:
+            print_remark("dry run: nothing was created")
+    elif obstacle is None:
         name = app or os.environ[APP_VARIABLE]
         print_remark(
             f"nothing to create: {name} has no broker, or one that needs no topics in advance. "
             f"If you expected RocketMQ or Kafka, check its broker argument"
         )
-    else:
-        rows = [(result.status, result.kind, result.name, result.detail) for result in results]
-        print_table(("STATUS", "KIND", "NAME", "DETAIL"), rows)
-        if dry_run:
-            print_remark("dry run: nothing was created")
     return SUCCESS if is_ok else FAILURE

@@ -161,11 +161,18 @@ class ConsumerSide:
         """Run an action, and return the number of dead letters that it changed."""
         return self.queue().discard(ids) if action == "discard" else self.queue().redrive(ids)
 
+    @property
+    def obstacle(self) -> str | None:
+        """What the application's event manager lacks to read its broker's dead letters."""
+        return None if self.app is None else self.app.internals.dead_letter_obstacle()
+
     def queue(self) -> ConsumerDeadLetters:
         """Return the queue, or raise ``HTTPException`` if there is none."""
         queue = None if self.app is None else self.app.dead_letters
         if queue is None:
             problem = "Consumer dead letters need an application with a broker and a group."
+            if self.obstacle is not None:
+                problem = f"The broker's dead letters cannot be read: {self.obstacle}."
             raise HTTPException(HTTPStatus.NOT_FOUND, problem)
         return queue
 

@@ -362,10 +362,9 @@ class ApplicationChecks:
 
     def _consumer_lag(self) -> list[Problem]:
         manager, group = self.manager, self.messaging.group
-        if not (self.consumers and group):
-            raise CheckSkippedError("no subscriber runs in a consumer group")
-        if not offers(manager, IReportsLag):
-            raise CheckSkippedError(f"{type(manager).__name__} does not report it")
+        if not (self.consumers and group and offers(manager, IReportsLag)):
+            obstacle = self.administration.group_obstacle(IReportsLag) if self.consumers else None
+            raise CheckSkippedError(obstacle or "no subscriber runs in a consumer group")
         self._skip_if_broker_is_down()
         try:
             topics = self.subscriptions.topics(self.roles, published=False)
@@ -435,8 +434,8 @@ class ApplicationChecks:
     def _from_broker(self, check: str) -> Iterator[Problem]:
         findings = self._broker_findings
         if findings is None:
-            owner = type(self.manager).__name__ if self.messaging.is_custom else "the application"
-            raise CheckSkippedError(f"{owner} has no broker to check")
+            obstacle = self.administration.obstacle(IDiagnoses)
+            raise CheckSkippedError(obstacle or "the application has no broker to check")
         for finding in findings:
             if check == (finding.check if finding.check in CHECKS else "broker"):
                 yield finding

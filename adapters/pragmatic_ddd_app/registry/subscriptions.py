@@ -451,6 +451,7 @@ class Subscriptions:
                 continue
             if not offers(manager, IConsumesFromTopics):
                 problem = f"{type(manager).__name__} does not support topic="
+                problem += ", because it lacks consume_from of IConsumesFromTopics"
                 raise SubscriptionError(f"subscriber {subscription.name!r}: {problem}")
             try:
                 for event in subscription.event_types:

@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping
 import attrs
 
 from pragmatic_ddd.application.broadcast import BrokerBroadcastMessenger
-from pragmatic_ddd.application.inputs.arguments import offers
+from pragmatic_ddd.application.inputs.arguments import missing_protocol, offers
 from pragmatic_ddd.application.message_context import inherited_headers
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports import (
@@ -58,5 +58,7 @@ class ApplicationMessenger:
             raise RuntimeError("the application is not running: broadcast inside `with app:`")
         if not offers(runtime.manager, ITopicPublisher):
             problem = "broadcasts need a broker: pass broker=, or in tests use outbox_tester"
+            if self.lifecycle.wiring.messaging.has_broker:
+                problem = f"cannot broadcast: {missing_protocol(runtime.manager, ITopicPublisher)}"
             raise ConfigurationError([problem])
         return BrokerBroadcastMessenger(runtime.manager)

@@ -148,6 +148,16 @@ def offers(value: object, protocol: Callable[..., T]) -> TypeGuard[T]:
     return all(getattr(value, member, None) is not None for member in members)
 
 
+def missing_protocol(value: object, protocol: Callable[..., object]) -> str | None:
+    """Describe the members of an optional protocol that a value lacks, if there are any."""
+    members = sorted(cast("abc.ABCMeta", protocol).__abstractmethods__)
+    missing = ", ".join(member for member in members if getattr(value, member, None) is None)
+    if not missing:
+        return None
+    # Not type(), because the tracing proxy reports the class of the manager that it wraps.
+    return f"{value.__class__.__name__} does not implement {protocol.__name__} (missing {missing})"
+
+
 def check_synchronous_methods(name: str, value: object, port: abc.ABCMeta) -> None:
     """Reject an implementation of a port whose methods would never be awaited.
 
