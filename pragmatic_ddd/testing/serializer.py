@@ -1,11 +1,13 @@
-"""Contract suite for ``IEventSerializer``.
+"""Contract suites for ``IEventSerializer``.
 
 Provide a serializer with ``CONTRACT_EVENTS`` registered, and with ``signed_from_version_1`` as the
 upcaster for version 1 of ``ContractSigned``::
 
-    class TestMySerializer(EventSerializerContract):
+    class TestMySerializer(SerializerRoundTripContract):
         @pytest.fixture
         def serializer(self) -> IEventSerializer: ...
+
+If it writes the default JSON format, subclass ``EventSerializerContract`` instead.
 """
 
 import dataclasses
@@ -21,6 +23,7 @@ from uuid import UUID
 import attrs
 import pytest
 
+from pragmatic_ddd.application.outbox import EventEncoding
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.errors import (
     EventDeserializationError,
@@ -39,6 +42,7 @@ __all__ = [
     "EventSerializerContract",
     "Folder",
     "NeverRegistered",
+    "SerializerRoundTripContract",
     "ValuesRecorded",
     "shape",
     "signed_from_version_1",
@@ -296,8 +300,10 @@ def _parts(value: object) -> list[object]:
     return [getattr(value, field.name) for field in fields]
 
 
-class EventSerializerContract(ContractSuite):
-    """Tests that values round-trip exactly or are rejected. Provide the ``serializer`` fixture.
+class SerializerRoundTripContract(ContractSuite):
+    """Tests that values round-trip exactly or are rejected, in any format.
+
+    Provide the ``serializer`` fixture.
 
     Attributes:
         keeps_field_paths: Whether errors report the full path of the invalid field.
@@ -317,14 +323,15 @@ class EventSerializerContract(ContractSuite):
         assert read == event
         assert shape(getattr(read, field)) == shape(value)
 
-    @pytest.mark.parametrize(("field", "value"), ROUND_TRIPS)
-    def test_the_payload_is_strict_json_without_nul(
-        self, serializer: IEventSerializer, field: str, value: object
-    ) -> None:
-        payload = serializer.serialize(self._event(field, value))
+    def test_every_payload_can_be_stored(self, serializer: IEventSerializer) -> None:
+        """Binary output needs a ``content_type``."""
+        encoding = EventEncoding(serializer=serializer)
+        for field, value in ROUND_TRIPS:
+            event = self._event(field, value)
 
-        assert b"\0" not in payload
-        assert isinstance(json.loads(payload, parse_constant=_reject_constant), dict)
+            message = encoding.encode(event, aggregate_type="contract.values")
+
+            assert encoding.decode(message) == event
 
     @pytest.mark.parametrize(("field", "value", "path"), REFUSALS)
     def test_value_that_cannot_round_trip_is_rejected(
@@ -346,20 +353,11 @@ class EventSerializerContract(ContractSuite):
 
         assert self._read(serializer, serializer.serialize(placed), "contract.signed", 2) == placed
 
-    def test_equal_events_have_equal_payloads(self, serializer: IEventSerializer) -> None:
-        numbers = range(1, 100)
-        event = self._event("uuids", frozenset(UUID(int=number) for number in numbers))
-        other = frozenset(UUID(int=number) for number in reversed(numbers))
-        same = attrs.evolve(event, uuids=other)  # type: ignore[misc]  # DomainEvent applies attrs
-
-        assert serializer.serialize(event) == serializer.serialize(same)
-
-    def test_unregistered_event_can_be_serialized_but_not_deserialized(
+    def test_unregistered_name_raises_unknown_event_type_error(
         self, serializer: IEventSerializer
     ) -> None:
-        payload = serializer.serialize(NeverRegistered(aggregate_id="1", text="x"))
+        payload = serializer.serialize(self._signed())
 
-        assert json.loads(payload)["text"] == "x"
         with pytest.raises(UnknownEventTypeError) as unknown:
             self._read(serializer, payload, "contract.never_registered")
         assert unknown.value.event_type == "contract.never_registered"
@@ -388,17 +386,74 @@ class EventSerializerContract(ContractSuite):
 
         assert self._read(serializer, serializer.serialize(event), "contract.accepted", 2) == event
 
-    def test_older_version_is_upcast(self, serializer: IEventSerializer) -> None:
-        event = self._signed()
-        older = self._altered(serializer, event, lambda raw: raw.update(by=raw.pop("signer")))
-
-        assert self._read(serializer, older, "contract.signed", 1) == event
-
     def test_payload_that_does_not_match_its_version_is_rejected(
         self, serializer: IEventSerializer
     ) -> None:
         with pytest.raises(EventDeserializationError):
             self._read(serializer, serializer.serialize(self._signed()), "contract.signed", 1)
+
+    @pytest.mark.parametrize(
+        "payload", [b"", b"{", b"[]", b"null", b'"x"', b"{}", b"\xff\xfe", b'{"aggregate_id": 1}']
+    )
+    def test_malformed_payload_is_rejected(
+        self, serializer: IEventSerializer, payload: bytes
+    ) -> None:
+        with pytest.raises(EventDeserializationError) as caught:
+            self._read(serializer, payload)
+        assert caught.value.event_type == "contract.values.recorded"
+
+    def _event(self, field: str, value: object) -> ValuesRecorded:
+        fields: dict[str, Any] = {field: value}
+        return ValuesRecorded(aggregate_id="v-1", **fields)
+
+    def _signed(self) -> ContractSigned:
+        return ContractSigned(aggregate_id="c-1", signer="Ada")
+
+    def _read(
+        self,
+        serializer: IEventSerializer,
+        payload: bytes,
+        event_type: str = "contract.values.recorded",
+        event_version: int = 1,
+    ) -> DomainEvent:
+        return serializer.deserialize(payload, event_type=event_type, event_version=event_version)
+
+
+class EventSerializerContract(SerializerRoundTripContract):
+    """Adds the tests of the default format, a JSON object with one member for each field."""
+
+    @pytest.mark.parametrize(("field", "value"), ROUND_TRIPS)
+    def test_the_payload_is_strict_json_without_nul(
+        self, serializer: IEventSerializer, field: str, value: object
+    ) -> None:
+        payload = serializer.serialize(self._event(field, value))
+
+        assert b"\0" not in payload
+        assert isinstance(json.loads(payload, parse_constant=_reject_constant), dict)
+
+    def test_equal_events_have_equal_payloads(self, serializer: IEventSerializer) -> None:
+        numbers = range(1, 100)
+        event = self._event("uuids", frozenset(UUID(int=number) for number in numbers))
+        other = frozenset(UUID(int=number) for number in reversed(numbers))
+        same = attrs.evolve(event, uuids=other)  # type: ignore[misc]  # DomainEvent applies attrs
+
+        assert serializer.serialize(event) == serializer.serialize(same)
+
+    def test_unregistered_event_can_be_serialized_but_not_deserialized(
+        self, serializer: IEventSerializer
+    ) -> None:
+        payload = serializer.serialize(NeverRegistered(aggregate_id="1", text="x"))
+
+        assert json.loads(payload)["text"] == "x"
+        with pytest.raises(UnknownEventTypeError) as unknown:
+            self._read(serializer, payload, "contract.never_registered")
+        assert unknown.value.event_type == "contract.never_registered"
+
+    def test_older_version_is_upcast(self, serializer: IEventSerializer) -> None:
+        event = self._signed()
+        older = self._altered(serializer, event, lambda raw: raw.update(by=raw.pop("signer")))
+
+        assert self._read(serializer, older, "contract.signed", 1) == event
 
     def test_unknown_fields_are_ignored(self, serializer: IEventSerializer) -> None:
         event = self._signed()
@@ -418,16 +473,6 @@ class EventSerializerContract(ContractSuite):
         with pytest.raises(EventDeserializationError) as caught:
             self._read(serializer, broken, "contract.signed", 2)
         assert caught.value.field == "signer"
-
-    @pytest.mark.parametrize(
-        "payload", [b"", b"{", b"[]", b"null", b'"x"', b"{}", b"\xff\xfe", b'{"aggregate_id": 1}']
-    )
-    def test_malformed_payload_is_rejected(
-        self, serializer: IEventSerializer, payload: bytes
-    ) -> None:
-        with pytest.raises(EventDeserializationError) as caught:
-            self._read(serializer, payload)
-        assert caught.value.event_type == "contract.values.recorded"
 
     @pytest.mark.parametrize(
         ("field", "raw"),
@@ -461,22 +506,6 @@ class EventSerializerContract(ContractSuite):
         with pytest.raises(EventDeserializationError) as caught:
             self._read(serializer, broken)
         assert caught.value.field.startswith(field)
-
-    def _event(self, field: str, value: object) -> ValuesRecorded:
-        fields: dict[str, Any] = {field: value}
-        return ValuesRecorded(aggregate_id="v-1", **fields)
-
-    def _signed(self) -> ContractSigned:
-        return ContractSigned(aggregate_id="c-1", signer="Ada")
-
-    def _read(
-        self,
-        serializer: IEventSerializer,
-        payload: bytes,
-        event_type: str = "contract.values.recorded",
-        event_version: int = 1,
-    ) -> DomainEvent:
-        return serializer.deserialize(payload, event_type=event_type, event_version=event_version)
 
     def _altered(
         self, serializer: IEventSerializer, event: DomainEvent, alter: Alteration
