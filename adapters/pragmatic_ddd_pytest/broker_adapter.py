@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import ClassVar, Final
+from typing import Any, ClassVar, Final
 
 import attrs
 import pytest
@@ -199,7 +199,7 @@ class BrokerAdapterContract(EventManagerContract, BrokerContract, BrokerEngineCo
         """Return the adapter's factory, and the means to disturb its broker."""
 
     @pytest.fixture
-    def broker(self, adapter: AdapterUnderTest) -> Iterator[IBrokerUnderTest]:  # type: ignore[override]  # a fixture's parameters may differ
+    def broker(self, adapter: AdapterUnderTest) -> Iterator[IBrokerUnderTest]:
         """Return a new topic and group."""
         broker = _Broker(adapter, self.attempts)
         broker.create_topics()
@@ -215,7 +215,7 @@ class BrokerAdapterContract(EventManagerContract, BrokerContract, BrokerEngineCo
         return lambda event: encoding.encode(event, aggregate_type="contract.parcel")
 
     @pytest.fixture
-    def outbox(self, tmp_path: Path) -> Iterator[ContractOutbox]:  # type: ignore[override]  # as above
+    def outbox(self, tmp_path: Path) -> Iterator[ContractOutbox]:
         """Return an empty outbox on SQLite."""
         engine = create_sqlite_engine(tmp_path / "outbox.db")
         metadata = sa.MetaData()
@@ -317,7 +317,7 @@ def _service(
     serializer: IEventSerializer,
     desk: ParcelDesk,
     folder: Path,
-) -> Iterator[Application]:
+) -> Iterator[Application[Any]]:
     """Run a service whose durable subscriber is the desk."""
     router = Router()
 

@@ -4,7 +4,7 @@ import re
 from pathlib import Path
 
 from pragmatic_ddd.application.events import BrokerEventManager
-from tests.compat import released_adapter
+from tests.support import released_adapter
 from tests.support.script import ROOT
 
 _STABLE = {"_send", "_connect", "_disconnect", "_checked_topic", "_consumer_group", "_consumption"}

@@ -23,8 +23,7 @@ from pragmatic_ddd.ports import (
     ITopicResolver,
 )
 from pragmatic_ddd_app.service_scope import ReservedPortError
-from pragmatic_ddd_app.wiring.brokers import broker_class_of, is_broker_config
-from pragmatic_ddd_app.wiring.own_adapter import TopicsInPorts
+from pragmatic_ddd_app.wiring.brokers import TopicsInPorts, broker_class_of, is_broker_config
 from pragmatic_ddd_local import InMemoryEventManager
 from pragmatic_ddd_orjson import EventTypeRegistry
 from pragmatic_ddd_punq.core_services import Registration, registered_classes, registrations_of

@@ -12,7 +12,7 @@ import inspect
 import logging
 import threading
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final, TypeVar, cast
 
 import attrs
 
@@ -192,7 +192,8 @@ class AdapterConnection:
         result = method(*arguments)
         if not inspect.isawaitable(result):
             return result
-        future = asyncio.run_coroutine_threadsafe(self._bounded(result), self._running_loop())
+        call = cast("Awaitable[T]", result)
+        future = asyncio.run_coroutine_threadsafe(self._bounded(call), self._running_loop())
         try:
             return future.result(self._longest_call.total_seconds())
         except concurrent.futures.CancelledError as error:
@@ -202,8 +203,9 @@ class AdapterConnection:
 
     async def _bounded(self, call: Awaitable[T]) -> T:
         seconds = self.timeout.total_seconds()
+        limit = asyncio.timeout(seconds)
         try:
-            async with asyncio.timeout(seconds) as limit:
+            async with limit:
                 return await call
         except TimeoutError as error:
             if limit.expired():

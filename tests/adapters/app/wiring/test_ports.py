@@ -26,8 +26,8 @@ from pragmatic_ddd_pytest import OutboxTester
 from pragmatic_ddd_rocketmq import RocketMqConfig, RocketMqEventManager
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, make_sqlite_safe, outbox_table
 from tests.adapters.app.shop import Base, Order, Paid, Shipped, an_app, database
-from tests.compat.released_adapter import QueueEventManager
 from tests.support.brokers.topics import only
+from tests.support.released_adapter import QueueEventManager
 from tests.support.warning_codes import warning_codes
 
 _ADDRESS = "127.0.0.1:1"  # these tests never connect to it
