@@ -9,9 +9,9 @@ from pragmatic_ddd.application.event_origin import with_origin
 from pragmatic_ddd.application.events import Dispatcher, Lifecycle, SubscriberRegistry
 from pragmatic_ddd.application.events.delays import DelayLimitation
 from pragmatic_ddd.application.events.manager_base import EventManagerBase
-from pragmatic_ddd.application.events.payloads import body_of
 from pragmatic_ddd.application.inputs.arguments import implements, of_type
 from pragmatic_ddd.application.metrics import NoMetrics, record_metric
+from pragmatic_ddd.application.payloads import body_of
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.domain.event_snapshot import snapshot_of
 from pragmatic_ddd.errors import BrokerUnavailableError, EventPublishError

@@ -21,13 +21,13 @@ from pragmatic_ddd.application.events import (
 )
 from pragmatic_ddd.application.events.delays import DelayLimitation
 from pragmatic_ddd.application.events.manager_base import EventManagerBase
-from pragmatic_ddd.application.events.payloads import body_of
 from pragmatic_ddd.application.inputs.arguments import check_type, implements, of_type
 from pragmatic_ddd.application.logs.log_lines import error_text
 from pragmatic_ddd.application.logs.permanent_failures import failure_level, is_permanent_failure
 from pragmatic_ddd.application.message_context import AttemptState, current_attempt, event_fields
 from pragmatic_ddd.application.metrics import NoMetrics, record_metric
 from pragmatic_ddd.application.outbox.backoff import Backoff
+from pragmatic_ddd.application.payloads import body_of
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.domain.event_snapshot import snapshot_of
 from pragmatic_ddd.errors import BrokerUnavailableError, InboxUnavailableError

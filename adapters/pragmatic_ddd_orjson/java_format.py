@@ -17,8 +17,8 @@ from pragmatic_ddd.application.events.formats import (
     valid_id,
 )
 from pragmatic_ddd.application.events.null_ids import is_null_id
-from pragmatic_ddd.application.events.payloads import body_of
 from pragmatic_ddd.application.inputs.arguments import check_non_blank, check_type, safe_repr
+from pragmatic_ddd.application.payloads import body_of
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.errors import (
     ConfigurationError,

@@ -23,9 +23,9 @@ from pragmatic_ddd.application.event_origin import with_origin
 from pragmatic_ddd.application.events import Dispatcher, SubscriberRegistry
 from pragmatic_ddd.application.events.dispatch import summary
 from pragmatic_ddd.application.events.formats import decode_foreign
-from pragmatic_ddd.application.events.payloads import body_of
 from pragmatic_ddd.application.inputs.arguments import check_type, safe_repr
 from pragmatic_ddd.application.outbox import EventEncoding
+from pragmatic_ddd.application.payloads import body_of
 from pragmatic_ddd.domain import DomainEvent, Job
 from pragmatic_ddd.domain.callables import is_async
 from pragmatic_ddd.domain.scheduling import MAX_SCHEDULE

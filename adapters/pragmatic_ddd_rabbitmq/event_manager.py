@@ -12,9 +12,9 @@ from pragmatic_ddd.application.consumer.engine import ConsumerEngine
 from pragmatic_ddd.application.diagnosis import Finding
 from pragmatic_ddd.application.events import EVERYBODY, Addressee
 from pragmatic_ddd.application.events.broker import ConfiguredEventManager
-from pragmatic_ddd.application.events.payloads import body_of
 from pragmatic_ddd.application.health import ComponentHealth, least_healthy
 from pragmatic_ddd.application.inputs.arguments import implements, of_type
+from pragmatic_ddd.application.payloads import body_of
 from pragmatic_ddd.errors import ConfigurationError, EventPublishError, EventRejectedError
 from pragmatic_ddd.ports.consumer import ConsumerLag
 from pragmatic_ddd.ports.events import Durability, ITopicResolver, Receipt

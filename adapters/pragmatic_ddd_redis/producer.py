@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 import attrs
 
 from pragmatic_ddd.application.events import Addressee
-from pragmatic_ddd.application.events.payloads import body_of
+from pragmatic_ddd.application.payloads import body_of
 from pragmatic_ddd.errors import (
     ConfigurationError,
     EventPublishError,

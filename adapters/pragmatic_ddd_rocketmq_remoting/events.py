@@ -26,13 +26,13 @@ from pragmatic_ddd.application.events import (
 )
 from pragmatic_ddd.application.events.consumption import UnreadableBodyError
 from pragmatic_ddd.application.events.formats import restored, without_redrive_mark
-from pragmatic_ddd.application.events.payloads import JSON, is_json
 from pragmatic_ddd.application.events.wire_format import (
     ATTRIBUTES,
     DATACONTENTTYPE,
     DEAD_LETTER_AT,
     TYPE,
 )
+from pragmatic_ddd.application.payloads import JSON, is_json
 from pragmatic_ddd.ports.consumer import InboundMessage, RawT
 from pragmatic_ddd.ports.foreign_message import ForeignMessage
 from pragmatic_ddd.ports.outbox_message import OutboxMessage

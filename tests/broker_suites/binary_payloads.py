@@ -61,7 +61,11 @@ class BinaryPayloadTests:
     def test_any_bytes_reach_a_subscriber_with_the_id_and_time(self, application):
         app = application("shop", events=[Scanned], serializer=RawSerializer())
         handled = []
-        app.subscriber("desk", event_type=Scanned)(lambda event: handled.append(event))
+
+        @app.subscriber("desk")
+        def handle(event: Scanned) -> None:
+            handled.append(event)
+
         bodies = [EVERY_BYTE, b"", b"text", b'{"$base64":"AA=="}', EVERY_BYTE * 400]
         events = [Scanned(aggregate_id="a", data=body) for body in bodies]
         self.create_topics(app)

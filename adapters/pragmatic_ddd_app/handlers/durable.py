@@ -20,7 +20,7 @@ from pragmatic_ddd.application.durable.subscribers import (
     DurableSubscriber,
     ThreadWorkers,
 )
-from pragmatic_ddd.application.events.payloads import FORMAT_HEADERS
+from pragmatic_ddd.application.payloads import FORMAT_HEADERS
 from pragmatic_ddd.domain import Job
 from pragmatic_ddd.errors import ConcurrencyError, SubscriptionError
 from pragmatic_ddd.ports import OutboxMessage, message_headers

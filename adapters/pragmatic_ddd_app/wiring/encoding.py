@@ -4,12 +4,12 @@ from collections.abc import Callable, Container
 
 import attrs
 
-from pragmatic_ddd.application.events.payloads import ENCODING_HEADER
 from pragmatic_ddd.application.outbox import EventEncoding
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.domain.constructor_check import is_read_here
 from pragmatic_ddd.errors import EventSerializationError
 from pragmatic_ddd.ports import OutboxMessage
+from pragmatic_ddd.ports.message_headers import PAYLOAD_ENCODING
 from pragmatic_ddd_app.declarations.read_model_effects import reject_in_read_model
 from pragmatic_ddd_app.declarations.subscription import unlisted_event_advice
 
@@ -47,7 +47,7 @@ class ApplicationEncoding(EventEncoding):
             message = super().encode(event, aggregate_type=aggregate_type)
         finally:
             is_read_here.reset(token)
-        if self.uses_cdc and ENCODING_HEADER in message.headers:
+        if self.uses_cdc and PAYLOAD_ENCODING in message.headers:
             reason = (
                 f"{type(self.serializer).__name__} wrote binary data (empty, not UTF-8, or with "
                 "NUL), which change data capture cannot send: write text, or set outbox.mode "

@@ -16,9 +16,8 @@ import re
 from collections.abc import Sequence
 
 from pragmatic_ddd._plain_text import escape_controls
-from pragmatic_ddd.application.events.payloads import CONTENT_TYPE_HEADER
 from pragmatic_ddd.application.logs.log_fields import message_fields
-from pragmatic_ddd.ports.message_headers import OCCURRED_AT
+from pragmatic_ddd.ports.message_headers import OCCURRED_AT, PAYLOAD_TYPE
 from pragmatic_ddd_sqlalchemy.durable.new_rows import NewDelivery, NewRows
 from pragmatic_ddd_sqlalchemy.durable.rows import QueuePosition, QueueRow, delivered_message
 
@@ -96,7 +95,7 @@ def _comparable_version(delivery: NewDelivery) -> int | None:
 def _is_broadcast(delivery: NewDelivery) -> bool:
     """A domain event has its time in the payload, unless that has its own content type."""
     headers = delivery["headers"] or ""
-    return f'"{OCCURRED_AT}"' in headers and f'"{CONTENT_TYPE_HEADER}"' not in headers
+    return f'"{OCCURRED_AT}"' in headers and f'"{PAYLOAD_TYPE}"' not in headers
 
 
 def _is_later_version(previous: NewDelivery, delivery: NewDelivery) -> bool:

@@ -62,13 +62,13 @@ from pragmatic_ddd.application.durable.transaction_record import UNDONE_COMMIT
 from pragmatic_ddd.application.event_origin import with_origin
 from pragmatic_ddd.application.events.decoding_errors import is_invalid_event, outage_behind
 from pragmatic_ddd.application.events.handler_errors import release_frames
-from pragmatic_ddd.application.events.payloads import body_of
 from pragmatic_ddd.application.events.retries import error_line
 from pragmatic_ddd.application.logs.log_fields import delivery_fields
 from pragmatic_ddd.application.logs.permanent_failures import failure_level
 from pragmatic_ddd.application.message_context import AttemptState
 from pragmatic_ddd.application.metrics import record_metric, report_throttling
 from pragmatic_ddd.application.outbox.backoff import Backoff
+from pragmatic_ddd.application.payloads import body_of
 from pragmatic_ddd.errors import (
     ClaimLostError,
     EventGapError,

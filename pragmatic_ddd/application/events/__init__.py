@@ -14,7 +14,6 @@ from pragmatic_ddd.application.events.dispatch import (
     SubscriberOutcome,
 )
 from pragmatic_ddd.application.events.lifecycle import Lifecycle
-from pragmatic_ddd.application.events.payloads import body_of
 from pragmatic_ddd.application.events.retries import (
     Failure,
     Redeliveries,
@@ -31,6 +30,7 @@ from pragmatic_ddd.application.events.wire_format import (
     attributes_of,
     received_event,
 )
+from pragmatic_ddd.application.payloads import body_of
 
 __all__ = [
     "EVERYBODY",

@@ -26,13 +26,6 @@ from pragmatic_ddd.application.events.formats import (
     cloud_event_for_decoder,
     decode_foreign,
 )
-from pragmatic_ddd.application.events.payloads import (
-    CONTENT_TYPE_HEADER,
-    JSON,
-    body_of,
-    content_type_of,
-    is_json,
-)
 from pragmatic_ddd.application.events.subscribers import SubscriberRegistry
 from pragmatic_ddd.application.events.wire_format import (
     DEAD_LETTER_SUFFIX,
@@ -44,6 +37,12 @@ from pragmatic_ddd.application.inputs.arguments import safe_repr
 from pragmatic_ddd.application.logs.log_lines import error_text
 from pragmatic_ddd.application.message_context import AttemptState, current_attempt
 from pragmatic_ddd.application.metrics import record_metric, report_unrecognized
+from pragmatic_ddd.application.payloads import (
+    JSON,
+    body_of,
+    content_type_of,
+    is_json,
+)
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.errors import (
     EventDeserializationError,
@@ -53,6 +52,7 @@ from pragmatic_ddd.errors import (
 )
 from pragmatic_ddd.ports.consumer import IIntake, InboundMessage
 from pragmatic_ddd.ports.foreign_message import ForeignMessage
+from pragmatic_ddd.ports.message_headers import PAYLOAD_TYPE
 from pragmatic_ddd.ports.metrics import IEventMetrics
 from pragmatic_ddd.ports.serialization import IEventSerializer, IEventTypeCatalogue
 from pragmatic_ddd.ports.subscribers import Delivery, Subscriber
@@ -323,7 +323,7 @@ class EventConsumption:
             event_type = given_type or _type_in_envelope(read)
             try:
                 if event_type and self._is_for_group(received := read()):
-                    if CONTENT_TYPE_HEADER in received.message.headers:
+                    if PAYLOAD_TYPE in received.message.headers:
                         self._check_content_type(received, where)
                     events.append(received)
                     seen[event_type] = where
@@ -412,7 +412,7 @@ class EventConsumption:
         Such a serializer gets every type, because it reads two while a team changes its format.
         """
         message = received.message
-        content_type = message.headers.get(CONTENT_TYPE_HEADER)
+        content_type = message.headers.get(PAYLOAD_TYPE)
         if content_type and not is_json(content_type) and not content_type_of(self.serializer):
             raise EventDeserializationError(
                 message.event_type,

@@ -13,8 +13,8 @@ from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.events import wire_format as wire
 from pragmatic_ddd.application.events.decoding_errors import outage_behind
 from pragmatic_ddd.application.events.null_ids import contains_null, is_null_id
-from pragmatic_ddd.application.events.payloads import JSON, content_type_of, is_json, media_type
 from pragmatic_ddd.application.inputs.arguments import check_type, safe_repr
+from pragmatic_ddd.application.payloads import JSON, content_type_of, is_json, media_type
 from pragmatic_ddd.domain.callables import check_synchronous
 from pragmatic_ddd.domain.events import MAX_ID_LENGTH, DomainEvent
 from pragmatic_ddd.errors import EventDeserializationError

@@ -23,9 +23,10 @@ import attrs
 
 from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.events.null_ids import is_null_id
-from pragmatic_ddd.application.events.payloads import (
-    CONTENT_TYPE_HEADER,
-    ENCODING_HEADER,
+from pragmatic_ddd.application.inputs.arguments import safe_repr
+from pragmatic_ddd.application.inputs.json_members import members_of, starts_object
+from pragmatic_ddd.application.message_context import inherited_headers
+from pragmatic_ddd.application.payloads import (
     JSON,
     STRUCTURED,
     binary_body,
@@ -35,16 +36,14 @@ from pragmatic_ddd.application.events.payloads import (
     stored_body,
     stored_output,
 )
-from pragmatic_ddd.application.events.payloads import occurred_at_in as occurred_at_in  # noqa: PLC0414  # released here
-from pragmatic_ddd.application.inputs.arguments import safe_repr
-from pragmatic_ddd.application.inputs.json_members import members_of, starts_object
-from pragmatic_ddd.application.message_context import inherited_headers
+from pragmatic_ddd.application.payloads import occurred_at_in as occurred_at_in  # noqa: PLC0414  # released here
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.errors import EventDeserializationError, EventSerializationError
 from pragmatic_ddd.ports import message_headers
 from pragmatic_ddd.ports.consumer import EVERYBODY as EVERYBODY  # noqa: PLC0414  # released here
 from pragmatic_ddd.ports.consumer import Addressee as Addressee  # noqa: PLC0414
 from pragmatic_ddd.ports.consumer import ReceivedEvent as ReceivedEvent  # noqa: PLC0414
+from pragmatic_ddd.ports.message_headers import PAYLOAD_ENCODING, PAYLOAD_TYPE
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd.ports.serialization import IEventSerializer
 
@@ -185,7 +184,7 @@ def attributes_and_body(
     body = binary_body(message.payload, message.headers)
     if body is None:
         return attributes_of(message, addressee, source=source), message.payload
-    headers = {name: text for name, text in message.headers.items() if name != ENCODING_HEADER}
+    headers = {name: text for name, text in message.headers.items() if name != PAYLOAD_ENCODING}
     return attributes_of(attrs.evolve(message, headers=headers), addressee, source=source), body
 
 
@@ -354,8 +353,8 @@ def _add_headers(attributes: dict[str, str], headers: Mapping[str, str]) -> None
             attributes[_ATTRIBUTE_OF_HEADER[name]] = value
         else:
             others[name] = value
-    if CONTENT_TYPE_HEADER in others and ENCODING_HEADER not in others:
-        attributes[DATACONTENTTYPE] = others.pop(CONTENT_TYPE_HEADER) or JSON
+    if PAYLOAD_TYPE in others and PAYLOAD_ENCODING not in others:
+        attributes[DATACONTENTTYPE] = others.pop(PAYLOAD_TYPE) or JSON
     if others:
         attributes[HEADERS] = _headers_writer.encode(others)
 

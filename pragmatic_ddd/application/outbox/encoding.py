@@ -12,13 +12,6 @@ from attrs import validators
 from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd._plain_text import forbidden_character_note
 from pragmatic_ddd.application.event_origin import with_origin
-from pragmatic_ddd.application.events.payloads import (
-    JSON,
-    body_of,
-    content_type_of,
-    is_json,
-    stored_output,
-)
 from pragmatic_ddd.application.inputs.arguments import implements, is_callable, of_type
 from pragmatic_ddd.application.inputs.timestamp import parsed_timestamp
 from pragmatic_ddd.application.message_context import (
@@ -26,6 +19,13 @@ from pragmatic_ddd.application.message_context import (
     handled_correlation_id,
     headers_given_to,
     headers_inherited_by,
+)
+from pragmatic_ddd.application.payloads import (
+    JSON,
+    body_of,
+    content_type_of,
+    is_json,
+    stored_output,
 )
 from pragmatic_ddd.domain.aggregate import AggregateRoot
 from pragmatic_ddd.domain.entity import message_key

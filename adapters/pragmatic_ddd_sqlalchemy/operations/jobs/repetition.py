@@ -6,8 +6,8 @@ from collections.abc import Callable, Collection, Iterable
 
 import attrs
 
-from pragmatic_ddd.application.events.payloads import FORMAT_HEADERS
 from pragmatic_ddd.application.outbox.encoding import EventEncoding
+from pragmatic_ddd.application.payloads import FORMAT_HEADERS
 from pragmatic_ddd.domain import DomainEvent, Job
 from pragmatic_ddd.domain.events import generate_job_key, is_default_job_key
 from pragmatic_ddd.errors import SubscriptionError

@@ -19,15 +19,12 @@ from pragmatic_ddd.application.inputs.arguments import safe_repr
 from pragmatic_ddd.application.inputs.timestamp import TIMESTAMP
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.errors import EventSerializationError
-from pragmatic_ddd.ports.message_headers import OCCURRED_AT
+from pragmatic_ddd.ports.message_headers import OCCURRED_AT, PAYLOAD_ENCODING, PAYLOAD_TYPE
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 
 _misuse = MisuseLog(__name__)
 
-# The prefix keeps them apart from an application's own headers.
-CONTENT_TYPE_HEADER: Final = "pragmatic-ddd-content-type"
-ENCODING_HEADER: Final = "pragmatic-ddd-encoding"
-FORMAT_HEADERS: Final = frozenset({CONTENT_TYPE_HEADER, ENCODING_HEADER})
+FORMAT_HEADERS: Final = frozenset({PAYLOAD_TYPE, PAYLOAD_ENCODING})
 
 JSON: Final = "application/json"
 STRUCTURED: Final = "application/cloudevents"  # the start of every envelope's content type
@@ -119,16 +116,16 @@ def stored_output(
 def stored_body(body: bytes, headers: dict[str, str], content_type: str) -> bytes:
     """Return the payload for a body of this content type, and describe it in ``headers``."""
     _remove_format(headers)
-    headers[CONTENT_TYPE_HEADER] = content_type
+    headers[PAYLOAD_TYPE] = content_type
     if is_text(body):
         return body
-    headers[ENCODING_HEADER] = _BASE64
+    headers[PAYLOAD_ENCODING] = _BASE64
     return _ENCODED_START + base64.b64encode(body) + _ENCODED_END
 
 
 def body_of(message: OutboxMessage) -> bytes:
     """Return the bytes that the serializer wrote, which ``payload`` may hold as base64."""
-    if ENCODING_HEADER not in message.headers:
+    if PAYLOAD_ENCODING not in message.headers:
         return message.payload
     body = binary_body(message.payload, message.headers)
     return message.payload if body is None else body
@@ -136,7 +133,7 @@ def body_of(message: OutboxMessage) -> bytes:
 
 def binary_body(payload: bytes, headers: Mapping[str, str]) -> bytes | None:
     """Return the bytes in an encoded payload, or ``None`` if it is text, such as an erased one."""
-    is_marked = headers.get(ENCODING_HEADER) == _BASE64 and CONTENT_TYPE_HEADER in headers
+    is_marked = headers.get(PAYLOAD_ENCODING) == _BASE64 and PAYLOAD_TYPE in headers
     if is_marked and payload.startswith(_ENCODED_START) and payload.endswith(_ENCODED_END):
         encoded = payload[len(_ENCODED_START) : -len(_ENCODED_END)]
         with contextlib.suppress(binascii.Error):  # the serializer reports a damaged payload
