@@ -34,12 +34,6 @@ from pragmatic_ddd_app.handlers.table_ownership import (
 from pragmatic_ddd_app.host_container import HostContainer, OpenScope
 from pragmatic_ddd_app.middleware import Middleware, checked_middleware, takes_session
 from pragmatic_ddd_app.registry.durable import DurableSetup, local_group
-from pragmatic_ddd_app.registry.format_checks import (
-    java_warnings,
-    subscriber_problem,
-    topic_problems,
-    unread_problems,
-)
 from pragmatic_ddd_app.registry.inbox_groups import InboxUse, inbox_uses
 from pragmatic_ddd_app.registry.job_subscribers import JobSubscribers
 from pragmatic_ddd_app.registry.read_models import (
@@ -239,6 +233,8 @@ class Subscriptions:
         formats = self._messaging.formats
         if not (formats and self._messaging.has_broker and "consume" in roles):
             return []
+        from pragmatic_ddd_app.registry.format_checks import topic_problems, unread_problems
+
         return [
             *topic_problems(formats, self.topics(roles, published=True)),
             *unread_problems(formats, self.declared, self.topics(roles, published=False)),
@@ -283,8 +279,11 @@ class Subscriptions:
 
     def log_warnings(self, roles: Collection[str], excluded: Collection[str]) -> None:
         """Log the problems of what a process with these roles consumes."""
-        for problem in java_warnings(self._messaging.formats, self.run_by(roles)):
-            _misuse.always("java-copies").warn("%s", problem)
+        if formats := self._messaging.formats:  # most services need not load these checks
+            from pragmatic_ddd_app.registry.format_checks import java_warnings
+
+            for problem in java_warnings(formats, self.run_by(roles)):
+                _misuse.always("java-copies").warn("%s", problem)
         for problem in self.saga_warnings(roles):
             _misuse.always("saga-mapping").warn("%s", problem)
         for problem in self.read_model_warnings(roles):
@@ -431,6 +430,8 @@ class Subscriptions:
 
     def _check_formats(self, new: Subscription) -> None:
         """Check all subscribers of each event, because they receive it from each other's topics."""
+        from pragmatic_ddd_app.registry.format_checks import subscriber_problem
+
         formats, is_durable = self._messaging.formats, self.durable is not None
         for event in new.event_types:
             sharing = [new, *self._index.of_event(event)]
