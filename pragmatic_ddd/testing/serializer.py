@@ -35,16 +35,9 @@ from pragmatic_ddd.testing._suite import ContractSuite
 
 __all__ = [
     "CONTRACT_EVENTS",
-    "REFUSALS",
-    "ROUND_TRIPS",
-    "Alteration",
     "ContractSigned",
     "EventSerializerContract",
-    "Folder",
-    "NeverRegistered",
     "SerializerRoundTripContract",
-    "ValuesRecorded",
-    "shape",
     "signed_from_version_1",
 ]
 Alteration = Callable[[dict[str, Any]], object]

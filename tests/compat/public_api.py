@@ -18,6 +18,7 @@ from tests.compat.sample import RELEASED
 _EXPORTING_MODULES = (
     "pragmatic_ddd/**/__init__.py",
     "pragmatic_ddd/errors.py",
+    "pragmatic_ddd/testing/serializer.py",
     "adapters/*/__init__.py",
     "adapters/*/column_types/__init__.py",
     "adapters/pragmatic_ddd_pytest/broker_adapter.py",

@@ -147,7 +147,7 @@ def test_the_last_of_two_headers_counts() -> None:
         ("ce_headers", b"[]", "expected a JSON object"),
         ("ce_subject", b"\xff\xfe", "invalid UTF-8"),
         ("ce_specversion", b"0.3", "expected 1.0"),
-        ("content-type", b"application/avro", "expected application/json"),
+        ("content-type", b"avro", "expected a media type"),
     ],
 )
 def test_invalid_header_is_named(header: str, value: bytes | None, reason: str) -> None:
