@@ -64,7 +64,7 @@ def create(
     app: options.App = None,
     as_json: options.Json = False,
 ) -> int:
-    """Create missing topics and groups on RocketMQ or Kafka. Existing ones are never changed.
+    """Create missing topics and groups on the broker. Existing ones are never changed.
 
     It creates the topics of the application's events. If the application has subscribers, it also
     creates `<group>-dead-letter`, the delay topic if a delay is set, and on RocketMQ the consumer
@@ -73,7 +73,7 @@ def create(
     `app.create_topics()` with the same options; --from is `start_from`.
 
     It never changes an existing topic or group, because another queue count would move aggregates
-    and reorder their events. So it is safe to run on every deploy. Without Kafka or RocketMQ, it
+    and reorder their events. So it is safe to run on every deploy. With another built-in broker, it
     creates nothing and exits with 0.
 
     It also creates a topic that the service only reads, so that a consumer can start before the
