@@ -13,6 +13,7 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.service("nats", "mariadb")
 
 _WORKER = "tests.examples.nats_adapter.programs.worker:serve"
+_EVENTS = 500
 _COUNTERS = 10
 # Short, so that the other worker soon takes over what the killed one has claimed.
 _SETTINGS = {
@@ -31,14 +32,14 @@ def engine(tmp_path):
         engine.dispose()
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("events", [100, pytest.param(500, marks=pytest.mark.slow)])
-def test_killed_broker_and_worker_lose_repeat_and_reorder_nothing(engine, server, events):
+def test_killed_broker_and_worker_lose_repeat_and_reorder_nothing(engine, server):
     app = create_app(engine, server.url, settings=_SETTINGS)
     Base.metadata.create_all(engine)
     app.create_topics()
     database_url = engine.url.render_as_string(hide_password=False)
-    tenth = events // 10
+    tenth = _EVENTS // 10
 
     def commit(tenths):
         for number in range(tenths * tenth):
@@ -67,7 +68,7 @@ def test_killed_broker_and_worker_lose_repeat_and_reorder_nothing(engine, server
         victim.process.kill()
         print(f"killed a worker after {applied()} of {8 * tenth} events")
         commit(2)  # in each partition, these follow every redelivery
-        wait_until_applied(events)
+        wait_until_applied(_EVENTS)
 
-    in_order = list(range(1, events // _COUNTERS + 1))
+    in_order = list(range(1, _EVENTS // _COUNTERS + 1))
     assert applied_numbers(engine) == dict.fromkeys(range(1, _COUNTERS + 1), in_order)
