@@ -96,7 +96,8 @@ def stored_output(
     if not FORMAT_HEADERS.isdisjoint(headers):  # copied from another message
         _remove_format(headers)
     content_type = content_type_of(serializer)
-    is_binary = isinstance(output, bytes) and not is_text(output)
+    unchecked: object = output  # OutboxMessage rejects another type
+    is_binary = isinstance(unchecked, bytes) and not is_text(output)
     if is_binary and (content_type is None or is_json(content_type)):
         declared = "none" if content_type is None else repr(content_type)
         raise EventSerializationError(

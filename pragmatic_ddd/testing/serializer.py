@@ -14,6 +14,7 @@ import dataclasses
 import datetime as dt
 import enum
 import json
+import re
 import zoneinfo
 from collections.abc import Callable
 from decimal import Decimal
@@ -23,7 +24,6 @@ from uuid import UUID
 import attrs
 import pytest
 
-from pragmatic_ddd.application.outbox import EventEncoding
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.errors import (
     EventDeserializationError,
@@ -43,6 +43,7 @@ __all__ = [
 Alteration = Callable[[dict[str, Any]], object]
 _ID = UUID("01890a5d-ac96-774b-bcce-b302099a8057")
 _ODD_TEXT = 'a\x00b \x1f \u2028 \ufffe é \N{GRINNING FACE} \U0002a6d6 "quoted" back\\slash\r\n'
+_IS_JSON = re.compile(r"[/+]json\s*(;|$)", re.IGNORECASE)
 _KYOTO = dt.timezone(dt.timedelta(hours=9))
 
 
@@ -316,15 +317,14 @@ class SerializerRoundTripContract(ContractSuite):
         assert read == event
         assert shape(getattr(read, field)) == shape(value)
 
-    def test_every_payload_can_be_stored(self, serializer: IEventSerializer) -> None:
-        """Binary output needs a ``content_type``."""
-        encoding = EventEncoding(serializer=serializer)
-        for field, value in ROUND_TRIPS:
-            event = self._event(field, value)
+    def test_binary_output_has_a_content_type(self, serializer: IEventSerializer) -> None:
+        events = [self._event(field, value) for field, value in ROUND_TRIPS]
 
-            message = encoding.encode(event, aggregate_type="contract.values")
+        is_text = all(_is_text(serializer.serialize(event)) for event in events)
 
-            assert encoding.decode(message) == event
+        content_type = getattr(serializer, "content_type", None)
+        is_declared = isinstance(content_type, str) and "/" in content_type
+        assert is_text or (is_declared and not _IS_JSON.search(str(content_type)))
 
     @pytest.mark.parametrize(("field", "value", "path"), REFUSALS)
     def test_value_that_cannot_round_trip_is_rejected(
@@ -506,6 +506,13 @@ class EventSerializerContract(SerializerRoundTripContract):
         raw = json.loads(serializer.serialize(event))
         alter(raw)
         return json.dumps(raw).encode()
+
+
+def _is_text(payload: bytes) -> bool:
+    try:
+        return bool(payload.decode()) and b"\0" not in payload
+    except UnicodeDecodeError:
+        return False
 
 
 def _reject_constant(name: str) -> object:

@@ -118,7 +118,8 @@ class BinaryPayloadTests:
         )
         handled = []
         before = application("desk", events=[Scanned])
-        after = application("desk", events=[Scanned], serializer=RawSerializer())
+        # As in the middle of a change of format, this one declares JSON and reads both.
+        after = application("desk", events=[Scanned], serializer=RawSerializer("application/json"))
         for reader in (before, after):
             reader.subscriber("desk", event_type=Scanned)(lambda event: handled.append(event.data))
         self.create_topics(before)

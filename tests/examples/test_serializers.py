@@ -12,6 +12,7 @@ from sqlalchemy import orm
 from examples.msgpack_serializer import MessagePackSerializer
 from pragmatic_ddd import DomainEvent, IUnitOfWork, Job, Saga, handles, starts_with
 from pragmatic_ddd.application.events import body_of
+from pragmatic_ddd.application.events.dead_letters import dead_letter_of
 from pragmatic_ddd.errors import EventSerializationError
 from pragmatic_ddd.testing.serializer import (
     CONTRACT_EVENTS,
@@ -21,12 +22,15 @@ from pragmatic_ddd.testing.serializer import (
 )
 from pragmatic_ddd_app import Application, Retry, Router, Versioned, enqueue
 from pragmatic_ddd_cli import main
+from pragmatic_ddd_cli.views import print_letter
+from pragmatic_ddd_console import text as console_text
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_sqlalchemy.operations import OutboxOperations
 from tests.support.brokers.catalogue import broker
 from tests.support.console_visitor import text_of, visitor_of
 from tests.support.databases import EVERY_DATABASE, own_database
 from tests.support.page import python_blocks
+from tests.support.raw_bytes import EVERY_BYTE
 from tests.support.waiting import wait_for
 
 _ROOT = Path(__file__).parent.parent.parent
@@ -215,3 +219,15 @@ def test_the_search_finds_a_field_in_an_envelope(engine):
 
     for name in ("aggregate_id", "data.aggregate_id"):
         assert [job.message_id for job in app.jobs.search({name: "o-2"}).jobs] == job_ids[1:]
+
+
+def test_a_binary_dead_letter_of_a_broker_is_printed_without_control_characters(capsys):
+    letter = dead_letter_of("1-0", {}, EVERY_BYTE + b"<b>", topic="shop", details={})
+
+    print_letter(letter)
+    page_text = str(console_text.payload(letter.payload).html)
+
+    for text in (capsys.readouterr().out, page_text):
+        assert "\\xff" in text
+        assert text.replace("\n", "").replace("\t", "").isprintable()
+    assert "<b>" not in page_text
