@@ -11,6 +11,7 @@ import punq
 import sqlalchemy as sa
 
 from pragmatic_ddd._misuse import MisuseLog
+from pragmatic_ddd.application.background.loop_factory import LoopThread
 from pragmatic_ddd.application.capabilities import IConsumesFromTopics, IExpectsSubscribers
 from pragmatic_ddd.application.diagnosis import Problem, warning
 from pragmatic_ddd.application.events import SubscriberRegistry
@@ -48,7 +49,6 @@ from pragmatic_ddd_app.wiring.retention import InboxConfig
 from pragmatic_ddd_local import InMemoryEventManager
 from pragmatic_ddd_sqlalchemy import SqlAlchemyInbox, inbox_table, watermark_table
 from pragmatic_ddd_sqlalchemy.inbox.schema_maps import listen_for_schemas
-from pragmatic_ddd_sqlalchemy.primitives.event_loops import LoopThread
 from pragmatic_ddd_sqlalchemy.read_models.definition import ReadModel
 from pragmatic_ddd_sqlalchemy.sagas.fields import rounded_fields, unmapped_fields
 

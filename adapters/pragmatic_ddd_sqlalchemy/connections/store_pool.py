@@ -26,7 +26,7 @@ import attrs
 import sqlalchemy as sa
 from sqlalchemy.util import greenlet_spawn
 
-from pragmatic_ddd.application.background.loop_factory import require_selector_loops
+from pragmatic_ddd.application.background.loop_factory import LoopThread, require_selector_loops
 from pragmatic_ddd.application.background.process import reset_in_child
 from pragmatic_ddd.application.background.threads import IDLE_SECONDS, WakeUp, start_thread
 from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError
@@ -41,7 +41,7 @@ from pragmatic_ddd_sqlalchemy.connections.shortages import shortage_of
 from pragmatic_ddd_sqlalchemy.connections.shrinking_pool import ShrinkingPool
 from pragmatic_ddd_sqlalchemy.connections.untraced import untraced
 from pragmatic_ddd_sqlalchemy.errors import with_notes
-from pragmatic_ddd_sqlalchemy.primitives.event_loops import LoopThread, call_on, close_connections
+from pragmatic_ddd_sqlalchemy.primitives.event_loops import call_on, close_connections
 
 T = TypeVar("T")
 

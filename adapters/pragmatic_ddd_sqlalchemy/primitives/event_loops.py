@@ -8,22 +8,16 @@ import asyncio
 import concurrent.futures
 import contextlib
 import sys
-import threading
 import time
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, TypeVar
 
-import attrs
 import sqlalchemy as sa
 from sqlalchemy.util import concurrency
-
-from pragmatic_ddd.application.background.loop_factory import new_event_loop
-from pragmatic_ddd.application.background.process import reset_in_child
 
 T = TypeVar("T")
 
 _POLL_SECONDS = 0.5
-_STOP_TIMEOUT_SECONDS = 5.0
 _CLOSE_TIMEOUT_SECONDS = 1.0
 
 
@@ -99,53 +93,4 @@ async def close_connections(pool: sa.Pool) -> None:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_CLOSE_TIMEOUT_SECONDS):
                 await concurrency.greenlet_spawn(pool.dispose)
-                return
-
-
-@attrs.define(eq=False)
-class LoopThread:
-    """An event loop in a daemon thread, started on first use in each process. Thread-safe.
-
-    Attributes:
-        name: The thread's name.
-    """
-
-    name: str
-    _running: tuple[asyncio.AbstractEventLoop, threading.Thread] | None = attrs.field(init=False)
-    _lock: threading.Lock = attrs.field(init=False)
-
-    def __attrs_post_init__(self) -> None:
-        self._reset()
-        reset_in_child(self._reset)
-
-    @property
-    def loop(self) -> asyncio.AbstractEventLoop:
-        """The running loop."""
-        with self._lock:
-            if self._running is None:
-                loop = new_event_loop()
-                thread = threading.Thread(target=_run, args=(loop,), name=self.name, daemon=True)
-                thread.start()
-                self._running = loop, thread
-            return self._running[0]
-
-    def stop(self) -> None:
-        """Cancel the loop's tasks and close it. The next use starts a new one."""
-        with self._lock:
-            running, self._running = self._running, None
-        if running is not None:
-            loop, thread = running
-            loop.call_soon_threadsafe(loop.stop)
-            thread.join(_STOP_TIMEOUT_SECONDS)
-
-    def _reset(self) -> None:
-        self._running, self._lock = None, threading.Lock()
-
-
-def _run(loop: asyncio.AbstractEventLoop) -> None:
-    with asyncio.Runner(loop_factory=lambda: loop):  # cancels the remaining tasks on exit
-        while True:
-            # A task that calls sys.exit() ends run_forever(). Its caller gets the exception.
-            with contextlib.suppress(SystemExit, KeyboardInterrupt):
-                loop.run_forever()
                 return

@@ -16,6 +16,7 @@ from typing import Final, TypeVar, cast
 
 import attrs
 
+from pragmatic_ddd.application.background.loop_factory import LoopThread
 from pragmatic_ddd.application.background.periodic import Reminder
 from pragmatic_ddd.application.background.threads import WakeUp, join_all, start_thread
 from pragmatic_ddd.application.logs.log_lines import describe_error, without_passwords
@@ -68,8 +69,10 @@ class AdapterConnection:
     _has_tried: WakeUp = attrs.field(factory=WakeUp, init=False)
     _wake_up: WakeUp = attrs.field(factory=WakeUp, init=False)
     _thread: threading.Thread | None = attrs.field(default=None, init=False)
-    _loop: asyncio.AbstractEventLoop | None = attrs.field(default=None, init=False)
-    _loop_thread: threading.Thread | None = attrs.field(default=None, init=False)
+    _loop_thread: LoopThread = attrs.field(init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self._loop_thread = LoopThread(f"{self.name} event loop")  # a blocking adapter needs none
 
     def open(self, *, retries: bool = True) -> None:
         """Wait for the first attempt to connect. Its failure is in ``problem``, and not raised.
@@ -166,7 +169,7 @@ class AdapterConnection:
             if not self._is_closed:
                 self._wake_up.sleep(backoff_seconds)
         self._has_tried.notify()
-        self._stop_loop()
+        self._loop_thread.stop()
 
     def _use(self, number: int) -> None:
         """Offer a new connection until it is dropped or closed, and then disconnect."""
@@ -193,7 +196,7 @@ class AdapterConnection:
         if not inspect.isawaitable(result):
             return result
         call = cast("Awaitable[T]", result)
-        future = asyncio.run_coroutine_threadsafe(self._bounded(call), self._running_loop())
+        future = asyncio.run_coroutine_threadsafe(self._bounded(call), self._loop_thread.loop)
         try:
             return future.result(self._longest_call.total_seconds())
         except concurrent.futures.CancelledError as error:
@@ -211,25 +214,6 @@ class AdapterConnection:
             if limit.expired():
                 raise TimeoutError(f"no response within {seconds:g} s") from error
             raise
-
-    def _running_loop(self) -> asyncio.AbstractEventLoop:
-        """Start the event loop on first use, because a blocking adapter needs none."""
-        with self._changed:
-            if self._loop is None:
-                loop = asyncio.new_event_loop()
-                self._loop_thread = start_thread(f"{self.name} event loop", lambda: _serve(loop))
-                self._loop = loop
-            return self._loop
-
-    def _stop_loop(self) -> None:
-        if self._loop is not None and self._loop_thread is not None:
-            self._loop.call_soon_threadsafe(self._loop.stop)
-            join_all(CANCELLATION_MARGIN, [self._loop_thread])
-
-
-def _serve(loop: asyncio.AbstractEventLoop) -> None:
-    with asyncio.Runner(loop_factory=lambda: loop) as runner:  # cancels the client's last tasks
-        runner.get_loop().run_forever()
 
 
 def _describe(error: Exception) -> str:

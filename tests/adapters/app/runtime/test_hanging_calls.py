@@ -11,6 +11,7 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
+from pragmatic_ddd.application.background import loop_factory
 from pragmatic_ddd.application.durable.calls import current_call
 from pragmatic_ddd.application.outbox.relay import heartbeat, loop
 from pragmatic_ddd.application.outbox.sending.timeouts import watchdog
@@ -21,7 +22,6 @@ from pragmatic_ddd_sqlalchemy.connections.timeouts import Checkout
 from pragmatic_ddd_sqlalchemy.deliveries import transactions
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.inbox import transaction_watch
-from pragmatic_ddd_sqlalchemy.primitives import event_loops
 from tests.support import servers
 from tests.support.durable.fixtures import database, database_named, new_engine
 from tests.support.durable.service import (
@@ -173,7 +173,7 @@ def test_a_handlers_wait_for_a_full_pool_is_not_a_stall(database, new_engine, mo
 @on_postgresql
 def test_closing_a_store_does_not_wait_for_a_listener_that_blocks_its_loop(database, monkeypatch):
     monkeypatch.setattr(store_pool, "_JOIN_SECONDS", 0.05)
-    monkeypatch.setattr(event_loops, "_STOP_TIMEOUT_SECONDS", 0.05)
+    monkeypatch.setattr(loop_factory, "_STOP_TIMEOUT_SECONDS", 0.05)
     url = database.url.set(drivername="postgresql+asyncpg")
     pool = store_pool.StorePool(create_async_engine(url, poolclass=sa.NullPool).sync_engine)
     is_blocked = threading.Event()

@@ -14,6 +14,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import sessionmaker
 from sqlalchemy.util import greenlet_spawn
 
+from pragmatic_ddd.application.background.loop_factory import LoopThread
 from pragmatic_ddd.errors import InboxUnavailableError, OutboxStoreError
 from pragmatic_ddd.ports import Handling
 from pragmatic_ddd.testing.inbox import an_arrival
@@ -22,7 +23,6 @@ from pragmatic_ddd_sqlalchemy.connections import timeouts
 from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
 from pragmatic_ddd_sqlalchemy.inbox import transaction_watch
 from pragmatic_ddd_sqlalchemy.primitives.event_loops import (
-    LoopThread,
     call_on,
     close_connections,
     sleep,
