@@ -19,15 +19,19 @@ from pragmatic_ddd.application.consumer.adapter_connection import (
     NotConnectedError,
 )
 from pragmatic_ddd.application.consumer.engine import ConsumerEngine
-from pragmatic_ddd.application.consumer.partition_source import PartitionSource, Received
+from pragmatic_ddd.application.consumer.partition_source import (
+    PartitionSource,
+    Received,
+    confirmed_id,
+)
 from pragmatic_ddd.application.consumer.processing import MessageProcessor
 from pragmatic_ddd.application.consumer.wire_message import WireMessage, headers_of
 from pragmatic_ddd.application.diagnosis import Finding, MissingTopic, Severity, counted
 from pragmatic_ddd.application.events import wire_format as wire
-from pragmatic_ddd.application.events.broker import BrokerEventManager
+from pragmatic_ddd.application.events.broker import FORKED, BrokerEventManager
 from pragmatic_ddd.application.events.retries import Redeliveries
 from pragmatic_ddd.application.events.topics import ConfigurableTopicResolver
-from pragmatic_ddd.application.health import ComponentHealth
+from pragmatic_ddd.application.health import ComponentHealth, least_healthy
 from pragmatic_ddd.application.inputs.arguments import check_type, safe_repr
 from pragmatic_ddd.application.topic_setup import SetupResult, SetupStatus, TopicOptions
 from pragmatic_ddd.errors import (
@@ -48,6 +52,8 @@ _logger = logging.getLogger(__name__)
 NO_TOPICS: Final = ConfigurableTopicResolver(MappingConfigurationSource({}))
 
 _IS_TOPIC: Final = re.compile(r"[!-~]+")
+# The library's own methods that an adapter could override by accident.
+_LIKELY_HELPERS: Final = {"_begin", "_connect", "_disconnect", "_end", "_publish", "_send"}
 _CONCURRENT_SENDS: Final = 8
 _CONFIRMED: Final = Durability(
     name="broker",
@@ -85,6 +91,13 @@ class BrokerAdapter(BrokerEventManager):
     connection_errors: ClassVar[tuple[type[Exception], ...]] = ()
     _has_topic_destination: ClassVar[bool] = True
 
+    def __init_subclass__(cls, **options: object) -> None:
+        super().__init_subclass__(**options)
+        if clashes := vars(cls).keys() & _LIKELY_HELPERS:
+            raise TypeError(
+                f"{cls.__name__}.{min(clashes)} would replace a method of BrokerAdapter; rename it"
+            )
+
     def __init__(
         self, serializer: IEventSerializer, config: BrokerAdapterConfig | None = None
     ) -> None:
@@ -96,6 +109,7 @@ class BrokerAdapter(BrokerEventManager):
         # Name mangling leaves `_connection` and `_engine` to subclasses.
         self.__connection: AdapterConnection | None = None
         self.__engine: ConsumerEngine[Received] | None = None
+        self.__sources: dict[tuple[str, int], PartitionSource] = {}
 
     @abstractmethod
     def connect(self) -> Awaitable[None] | None:
@@ -119,6 +133,7 @@ class BrokerAdapter(BrokerEventManager):
         """Prepare to receive, and create the group on the broker if it is new. Optional.
 
         It is called for each partition after each ``connect``, before the first ``receive``.
+        ``topics create`` also calls it, for the dead-letter topic too, and then disconnects.
         """
 
     @abstractmethod
@@ -128,7 +143,8 @@ class BrokerAdapter(BrokerEventManager):
         """Return the group's next messages in order, or none after waiting for at most a second.
 
         It is called again for the partition only when those messages have been acknowledged. Until
-        then, no other process of the group may receive a later message of that partition.
+        then, no other process of the group may receive a later message of that partition. Any
+        exception makes the library reconnect.
         """
 
     @abstractmethod
@@ -171,8 +187,11 @@ class BrokerAdapter(BrokerEventManager):
     def check_health(self) -> ComponentHealth:
         """Return the state of the consumers, without a call to the broker."""
         engine = self.__engine
-        if engine is None:
+        connection = self.__connection
+        if engine is None or connection is None:
             return ComponentHealth.not_live("no consumer is running")
+        if overdue := connection.overdue_call():
+            return least_healthy([engine.check_health(), ComponentHealth.not_ready(overdue)])
         return engine.check_health()
 
     def diagnose(self, topics: Collection[str]) -> Sequence[Finding]:
@@ -209,6 +228,25 @@ class BrokerAdapter(BrokerEventManager):
                 for topic in self.__with_dead_letters(topics)
             ]
 
+    def _subscribe_ahead(self, consumed_topics: Collection[str]) -> list[SetupResult]:
+        """Create the group, because some brokers keep nothing without one. Return any failure."""
+        with self._lifecycle_lock:
+            group = self.config.consumer_group
+            # On a lasting connection, a subscription could keep a partition from the workers.
+            if group is None or self.__connection is not None:
+                return []
+            positions = [
+                *self.__partitions_of(consumed_topics),
+                (group + wire.DEAD_LETTER_SUFFIX, 0),
+            ]
+            try:
+                with self.__connected() as connection:
+                    for topic, partition in positions:
+                        connection.call(self.subscribe, topic, partition, group)
+            except SourceUnavailableError as error:
+                return [SetupResult("group", group, SetupStatus.FAILED, str(error))]
+        return []
+
     @property
     def _consumer_group(self) -> str | None:
         return self.config.consumer_group
@@ -232,14 +270,19 @@ class BrokerAdapter(BrokerEventManager):
         partition = partition_of(message.aggregate_id, self.config.partitions)
         outgoing = WireMessage(headers_of(attributes), body)
         try:
-            broker_id = connection.call(self.send, topic, partition, outgoing)
+            number = connection.current()
+            # After an outage, the broker may keep nothing until this worker's group is back.
+            if (source := self.__sources.get((topic, partition))) is not None:
+                with contextlib.suppress(SourceUnavailableError):  # the consumer reports it
+                    source.subscribe(number)
+            result = connection.call(self.send, topic, partition, outgoing, on=number)
+            return Receipt(confirmed_id(result))
         except NotConnectedError as error:
             raise BrokerUnavailableError(message.message_id, topic, str(error)) from error
         except ConnectionLostError as error:  # this event may be what ends the connection
             raise EventUnconfirmedError(message.message_id, topic, str(error)) from error
         except SourceUnavailableError as error:
             raise EventPublishError(message.message_id, topic, str(error)) from error
-        return Receipt(str(broker_id))
 
     def _connect(self, consumed_topics: Sequence[str]) -> None:
         """Start even during an outage, so that the service can still commit its events."""
@@ -248,8 +291,9 @@ class BrokerAdapter(BrokerEventManager):
         try:
             connection.open()
             if consumed_topics and (group := self.config.consumer_group):
-                self.__engine = self.__new_engine(connection, consumed_topics, group)
-                self.__engine.start()
+                engine = self.__new_engine(connection, consumed_topics, group)
+                self.__engine = engine
+                engine.start()
         except BaseException:
             self._disconnect()
             raise
@@ -261,6 +305,7 @@ class BrokerAdapter(BrokerEventManager):
                 start_thread(f"{self.config_prefix} shutdown", self.shutdown)
                 return
         self.__engine = None
+        self.__sources = {}
         if (connection := self.__connection) is not None:
             connection.close()
         self.__connection = None
@@ -269,13 +314,13 @@ class BrokerAdapter(BrokerEventManager):
         self, connection: AdapterConnection, topics: Sequence[str], group: str
     ) -> ConsumerEngine[Received]:
         config = self.config
-        sources = [
-            PartitionSource(
+        self.__sources = {
+            (topic, partition): PartitionSource(
                 adapter=self, connection=connection, topic=topic, partition=partition, group=group
             )
-            for topic in topics
-            for partition in range(config.partitions)
-        ]
+            for topic, partition in self.__partitions_of(topics)
+        }
+        sources = list(self.__sources.values())
         redeliveries = Redeliveries(
             max_attempts=config.max_attempts, first_pause=config.retry_backoff_base
         )
@@ -287,7 +332,9 @@ class BrokerAdapter(BrokerEventManager):
     @contextlib.contextmanager
     def __connected(self) -> Iterator[AdapterConnection]:
         """Yield the connection of a started adapter, or else one for the duration of the block."""
-        with self._lock:  # the adapter has only one client, so a start must wait
+        if self._is_of_another_process():
+            raise NotConnectedError(f"{type(self).__name__} cannot connect: {FORKED}")
+        with self._lifecycle_lock:  # the adapter has only one client, so a start must wait
             connection = self.__connection or connection_of(self)
             is_temporary = connection is not self.__connection
             try:
@@ -298,6 +345,9 @@ class BrokerAdapter(BrokerEventManager):
             finally:
                 if is_temporary:
                     connection.close()
+
+    def __partitions_of(self, topics: Collection[str]) -> list[tuple[str, int]]:
+        return [(topic, number) for topic in topics for number in range(self.config.partitions)]
 
     def __with_dead_letters(self, topics: Collection[str]) -> list[str]:
         group = self.config.consumer_group

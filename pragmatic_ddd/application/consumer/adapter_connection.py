@@ -11,6 +11,7 @@ import datetime as dt
 import inspect
 import logging
 import threading
+import time
 from collections.abc import Awaitable, Callable
 from typing import Final, TypeVar, cast
 
@@ -30,7 +31,6 @@ _logger = logging.getLogger(__name__)
 CANCELLATION_MARGIN: Final = dt.timedelta(seconds=1)
 _MIN_RECONNECT_SECONDS: Final = 0.1
 _MAX_RECONNECT_SECONDS: Final = 2.0
-_IDLE_SECONDS: Final = 3600.0
 
 
 class NotConnectedError(SourceUnavailableError):
@@ -39,6 +39,13 @@ class NotConnectedError(SourceUnavailableError):
 
 class ConnectionLostError(SourceUnavailableError):
     """The connection failed during the call, which may have had its effect."""
+
+
+@attrs.frozen(eq=False)
+class _Call:
+    name: str
+    connection: int
+    deadline: float
 
 
 @attrs.define(eq=False, kw_only=True)
@@ -64,7 +71,7 @@ class AdapterConnection:
     problem: str = attrs.field(default="connecting takes longer than the timeout", init=False)
     _retries: bool = attrs.field(default=True, init=False)
     _is_closed: bool = attrs.field(default=False, init=False)
-    _running_calls: int = attrs.field(default=0, init=False)
+    _calls: set[_Call] = attrs.field(factory=set, init=False)
     _changed: threading.Condition = attrs.field(factory=threading.Condition, init=False)
     _has_tried: WakeUp = attrs.field(factory=WakeUp, init=False)
     _wake_up: WakeUp = attrs.field(factory=WakeUp, init=False)
@@ -97,6 +104,14 @@ class AdapterConnection:
             raise NotConnectedError(f"not connected to {self.name}: {self.problem}")
         return number
 
+    def overdue_call(self, *, on: int | None = None) -> str | None:
+        """Describe a blocking call that has outlasted the timeout, on one connection or on any."""
+        with self._changed:
+            for call in self._calls:
+                if on in (None, call.connection) and time.monotonic() > call.deadline:
+                    return f"{call.name} has not returned within {self.timeout.total_seconds():g} s"
+        return None
+
     def call(
         self, method: Callable[..., Awaitable[T] | T], *arguments: object, on: int | None = None
     ) -> T:
@@ -116,7 +131,9 @@ class AdapterConnection:
             number = self.current()
             if on not in (None, number):
                 raise NotConnectedError(f"the connection to {self.name} has been replaced")
-            self._running_calls += 1
+            deadline = time.monotonic() + self._longest_call.total_seconds()
+            call = _Call(getattr(method, "__name__", "a call"), number, deadline)
+            self._calls.add(call)
         try:
             return self._run(method, *arguments)
         except Exception as error:
@@ -130,7 +147,7 @@ class AdapterConnection:
             raise SourceUnavailableError(reason) from error
         finally:
             with self._changed:
-                self._running_calls -= 1
+                self._calls.remove(call)
                 self._changed.notify_all()
 
     def drop(self, number: int, reason: str) -> None:
@@ -153,7 +170,7 @@ class AdapterConnection:
         while not self._is_closed:
             try:
                 self._run(self.connect)
-            except Exception as error:  # noqa: BLE001  # logged, or returned in `problem`
+            except BaseException as error:  # noqa: BLE001  # reported; the thread must survive
                 self.problem = _describe(error)
                 self._has_tried.notify()
                 if not self._retries:
@@ -176,18 +193,23 @@ class AdapterConnection:
         self.number = number
         self._has_tried.notify()
         while self.number == number and not self._is_closed:
-            self._wake_up.sleep(_IDLE_SECONDS)
+            self._wake_up.sleep(self.timeout.total_seconds())
+            # A blocking call cannot be cancelled, but closing its socket usually ends it.
+            if overdue := self.overdue_call(on=number):
+                _logger.warning("reconnecting to %s: %s; give it a timeout", self.name, overdue)
+                self.drop(number, overdue)
         with self._changed:
             has_failed = self.number is None
             if not has_failed:
                 self.problem = "the event manager has been shut down"
                 self.number = None
             self._changed.wait_for(
-                lambda: not self._running_calls, self._longest_call.total_seconds()
+                lambda: all(call.connection != number for call in self._calls),
+                self._longest_call.total_seconds(),
             )
         try:
             self._run(self.disconnect)
-        except Exception as error:  # noqa: BLE001  # normal after an outage, which was reported
+        except BaseException as error:  # noqa: BLE001  # normal after an outage, which was reported
             level = logging.DEBUG if has_failed else logging.WARNING
             _logger.log(level, "cannot disconnect from %s: %s", self.name, _describe(error))
 
@@ -216,5 +238,5 @@ class AdapterConnection:
             raise
 
 
-def _describe(error: Exception) -> str:
+def _describe(error: BaseException) -> str:
     return without_passwords(describe_error(error))

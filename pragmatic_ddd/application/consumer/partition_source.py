@@ -2,7 +2,9 @@
 
 import contextlib
 import functools
+import threading
 import time
+import uuid
 import zlib
 from collections.abc import Awaitable, Sequence
 from typing import Final, Protocol
@@ -18,6 +20,7 @@ from pragmatic_ddd.application.consumer.wire_message import WireMessage, attribu
 from pragmatic_ddd.application.events import wire_format as wire
 from pragmatic_ddd.application.events.dead_letter_headers import dead_letter_headers
 from pragmatic_ddd.application.events.formats import restored
+from pragmatic_ddd.application.inputs.arguments import safe_repr
 from pragmatic_ddd.errors import SourceUnavailableError
 from pragmatic_ddd.ports.consumer import Failure, ILanes, InboundMessage
 from pragmatic_ddd.ports.foreign_message import ForeignMessage
@@ -47,6 +50,20 @@ class IMovesMessages(Protocol):
         """See ``BrokerAdapter``."""
 
 
+def confirmed_id(result: object) -> str:
+    """Return the result of ``send``. A future or a coroutine is not a confirmation.
+
+    Raises:
+        SourceUnavailableError: It is not text.
+    """
+    if not isinstance(result, str):
+        raise SourceUnavailableError(
+            "send must wait for the broker's confirmation and return the message's id as a str, "
+            f"got {safe_repr(result)}"
+        )
+    return result
+
+
 @attrs.frozen
 class Received:
     """A message, and the number of the connection that delivered it."""
@@ -69,7 +86,9 @@ class PartitionSource:
     partition: int
     group: str
     _lanes: ILanes[Received] = attrs.field(init=False, repr=False)
+    _receiving_on: int | None = attrs.field(default=None, init=False)
     _subscribed_on: int | None = attrs.field(default=None, init=False)
+    _subscribing: threading.Lock = attrs.field(factory=threading.Lock, init=False, repr=False)
 
     @property
     def name(self) -> str:
@@ -80,24 +99,33 @@ class PartitionSource:
         """Subscribe before the start ends, because some brokers keep nothing for a new group."""
         self._lanes = lanes
         with contextlib.suppress(SourceUnavailableError):  # `receive` repeats and reports it
-            self._subscription()
+            self.subscribe(self.connection.current())
+
+    def subscribe(self, number: int) -> None:
+        """Subscribe once on each connection. Thread-safe."""
+        with self._subscribing:
+            if self._subscribed_on != number:
+                self.connection.call(self.adapter.subscribe, *self._position, on=number)
+                self._subscribed_on = number
 
     def receive(self) -> None:
         """Add the next messages, once the previous ones are acknowledged."""
         lanes = self._lanes
-        number = self._subscription()
+        number = self.connection.current()
+        if self._receiving_on != number:
+            lanes.revoke()  # the broker redelivers them, and their handles are no longer valid
+            self._receiving_on = number
+        self.subscribe(number)
         if not lanes.wait_until(lambda: lanes.is_open and not lanes.size(self.name), _WAIT_SECONDS):
             return
         next_poll = time.monotonic() + _MIN_POLL_SECONDS
-        messages = self.connection.call(self.adapter.receive, *self._position, on=number)
         try:
-            inbound = [self._inbound(Received(message, number)) for message in messages]
-        except Exception as error:
-            # On this connection, later messages would overtake the ones that cannot be added.
-            self.connection.drop(number, "receive returned an invalid result")
-            raise TypeError(
-                "receive must return a list of WireMessage with text headers"
-            ) from error
+            messages = self.connection.call(self.adapter.receive, *self._position, on=number)
+            inbound = self._inbound_of(messages, number)
+        except BaseException as error:
+            # It may have taken messages, which later ones would overtake on this connection.
+            self.connection.drop(number, f"receive failed: {error}")
+            raise
         lanes.add(inbound)
         if not inbound:
             lanes.wait_until(lambda: not lanes.is_open, next_poll - time.monotonic())
@@ -120,6 +148,8 @@ class PartitionSource:
 
     def release(self, messages: Sequence[InboundMessage[Received]]) -> None:
         """Release in order. The broker itself takes back the messages of a failed connection."""
+        if self._lanes.is_running(self.name):  # they would overtake the handler's message
+            return
         for inbound in messages:
             received = inbound.raw
             with contextlib.suppress(NotConnectedError, ConnectionLostError):
@@ -131,7 +161,8 @@ class PartitionSource:
         details = {**dead_letter_headers(failure), "dead_letter_topic": self.topic}
         added_headers = {name: header_value(text) for name, text in details.items()}
         letter = WireMessage({**original.headers, **added_headers}, original.body)
-        self.connection.call(self.adapter.send, self.group + wire.DEAD_LETTER_SUFFIX, 0, letter)
+        topic = self.group + wire.DEAD_LETTER_SUFFIX
+        confirmed_id(self.connection.call(self.adapter.send, topic, 0, letter))
 
     def wake(self) -> None:
         """Do nothing, because the adapter's ``receive`` returns within a second."""
@@ -143,26 +174,27 @@ class PartitionSource:
     def _position(self) -> tuple[str, int, str]:
         return self.topic, self.partition, self.group
 
-    def _subscription(self) -> int:
-        """Subscribe once on each connection, and return the number of the current one."""
-        number = self.connection.current()
-        if self._subscribed_on != number:
-            # The broker redelivers these messages, and their handles are no longer valid.
-            self._lanes.revoke()
-            self.connection.call(self.adapter.subscribe, *self._position, on=number)
-            self._subscribed_on = number
-        return number
+    def _inbound_of(
+        self, messages: Sequence[WireMessage], number: int
+    ) -> list[InboundMessage[Received]]:
+        try:
+            return [self._inbound(Received(message, number)) for message in messages]
+        except Exception as error:
+            raise TypeError(
+                "receive must return a list of WireMessage with text headers"
+            ) from error
 
     def _inbound(self, received: Received) -> InboundMessage[Received]:
         message = received.message
         attributes = attributes_in(message.headers)
-        label = message.id or attributes.get(wire.ID) or "without an id"
-        where = f"message {label} of {self.topic}/{self.partition}"
+        label = message.id or attributes.get(wire.ID)
+        where = f"message {label or 'without an id'} of {self.topic}/{self.partition}"
+        # The engine skips a message whose key it has just handled. The content keeps that safe
+        # with an adapter whose ids are not unique. Without an id, equal content proves nothing.
+        content = zlib.crc32(message.body, zlib.crc32(ascii(sorted(attributes.items())).encode()))
         return InboundMessage(
             raw=received,
-            # The engine skips a message whose key it has just handled. The content keeps that safe
-            # with an adapter whose ids are not unique.
-            key=f"{where} {attributes.get(wire.ID)} {zlib.crc32(message.body)}",
+            key=f"{where} {content if label else uuid.uuid4()}",
             lane=self.name,
             description=where,
             event_type=attributes.get(wire.TYPE, ""),

@@ -523,7 +523,7 @@ def test_a_child_forked_during_startup_does_not_deadlock() -> None:
         shutting_down.join(20)
         assert not shutting_down.is_alive()
 
-    with manager._lock:  # a lock that nobody in the child will let go
+    with manager._lifecycle_lock:  # a lock that nobody in the child will let go
         children = [in_child(shuts_down_in_time)]
 
     assert exit_codes(children) == [0]
