@@ -26,6 +26,7 @@ from pragmatic_ddd_app.dead_letters import ConsumerDeadLetters
 from pragmatic_ddd_app.declarations.subscription import subscribed_names
 from pragmatic_ddd_app.registry.durable import local_group
 from pragmatic_ddd_app.registry.subscriptions import Subscriptions
+from pragmatic_ddd_app.wiring.brokers import adapter_of
 from pragmatic_ddd_app.wiring.cdc import broker_problem, database_problem, is_in_use
 from pragmatic_ddd_app.wiring.messaging import ConsumerConfig
 from pragmatic_ddd_app.wiring.outbox import Wiring
@@ -164,6 +165,10 @@ class Administration:
             topics = self.subscriptions.topics(["consume"], published=True)
             foreign = foreign_topics(messaging, self.subscriptions)
             results += manager.create_topics(topics, options)
+        adapter = adapter_of(manager)
+        if adapter is not None and self.subscriptions.declared and not options.dry_run:
+            consumed = self.subscriptions.topics(["consume"], published=False)
+            results += adapter._subscribe_ahead(consumed)  # noqa: SLF001
         if options.start_from is not None and offers(manager, ISetsStartPositions):
             consumed = self.subscriptions.topics(["consume"], published=False)
             results += manager.set_start_positions(consumed, options)
