@@ -1,4 +1,4 @@
-"""A broker adapter for NATS JetStream. Copy it, and run pip install nats-py.
+"""A broker adapter for NATS JetStream. Copy it, and run pip install "nats-py>=2.15".
 
 A topic is a stream, and each of its partitions is a subject, such as ``shop.0``. A consumer group
 has one durable consumer for each partition. Names of topics and groups must not contain a dot.
@@ -10,7 +10,7 @@ from nats import errors
 from nats.aio.client import Client
 from nats.js import JetStreamContext
 from nats.js.api import ConsumerConfig
-from nats.js.errors import NotFoundError
+from nats.js.errors import NotFoundError, ServiceUnavailableError
 
 from pragmatic_ddd import IEventSerializer
 from pragmatic_ddd.application.consumer import BrokerAdapter, BrokerAdapterConfig, WireMessage
@@ -24,7 +24,11 @@ async def log_error(error: Exception) -> None:
 
 class NatsEventManager(BrokerAdapter):
     config_prefix = "nats"
-    connection_errors = (errors.ConnectionClosedError, errors.StaleConnectionError)
+    connection_errors = (
+        errors.ConnectionClosedError,
+        errors.StaleConnectionError,
+        ServiceUnavailableError,  # JetStream is full, or has no leader
+    )
 
     def __init__(self, serializer: IEventSerializer, url: str) -> None:
         # By default, NATS accepts 1 MiB for the body and the headers together.
@@ -41,7 +45,6 @@ class NatsEventManager(BrokerAdapter):
                 allow_reconnect=False,  # the library reconnects
                 max_reconnect_attempts=1,  # this also limits the first connection
                 reconnect_time_wait=0,
-                ping_interval=5,  # a fetch cannot tell a silent server from an empty stream
                 error_cb=log_error,
             )
         except BaseException:
@@ -65,9 +68,13 @@ class NatsEventManager(BrokerAdapter):
         )
 
     async def receive(self, topic: str, partition: int, group: str) -> list[WireMessage]:  # noqa: ARG002
+        subscription = self.subscriptions[topic, partition]
         try:
-            (raw,) = await self.subscriptions[topic, partition].fetch(timeout=0.5)
-        except TimeoutError:  # no message, which is not an outage
+            (raw,) = await subscription.fetch(timeout=0.5)
+        except TimeoutError:
+            await (
+                subscription.consumer_info()
+            )  # raises if the server is silent or the group is gone
             return []
         # A dead letter must not repeat the publisher's instructions to the server.
         all_headers = (raw.headers or {}).items()

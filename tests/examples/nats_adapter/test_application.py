@@ -6,6 +6,7 @@ import threading
 
 import punq
 import pytest
+from nats.js.api import DiscardPolicy, RetentionPolicy
 
 from examples.nats_adapter import NatsEventManager
 from pragmatic_ddd import IEventManager
@@ -13,13 +14,15 @@ from pragmatic_ddd.application.consumer import BrokerAdapter, WireMessage
 from pragmatic_ddd.application.consumer.adapter import connection_of
 from pragmatic_ddd.application.outbox import OutboxRelayConfig
 from pragmatic_ddd.application.outbox.destination.identity import destination_of
-from pragmatic_ddd.errors import ConfigurationError, SourceUnavailableError
+from pragmatic_ddd.errors import ConfigurationError, EventUnconfirmedError, SourceUnavailableError
 from pragmatic_ddd.ports import ITopicResolver
 from pragmatic_ddd_local import CountingMetrics
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_sqlalchemy import create_sqlite_engine
+from tests.adapters.app.runtime.absence.shop import DAY, age_tables
 from tests.examples.nats_adapter.service import Base, Counted, applied_numbers, count, create_app
 from tests.support.brokers.topics import only
+from tests.support.durable.service import rows
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.service("nats")
@@ -219,3 +222,81 @@ def test_blocking_methods_run_in_the_callers_threads(engine, server):
         loop.call_soon_threadsafe(loop.stop)
         thread.join()
         loop.close()
+
+
+def test_a_group_that_the_broker_has_lost_is_created_again(engine, server):
+    app = ready_app(engine, server)
+
+    with app, plain_client(server) as (client, connection):
+        for partition in range(client.config.partitions):
+            connection.call(client.jetstream.delete_consumer, "tally", f"tally-{partition}")
+        count(app, 1)
+
+        eventually(lambda: applied_numbers(engine) == {1: [1]})
+
+
+def test_topics_create_makes_the_broker_keep_events_and_dead_letters_for_the_group(engine, server):
+    class KeepsOnlyForGroups(NatsEventManager):
+        async def create_topic(self, topic):
+            await self.jetstream.add_stream(
+                name=topic, subjects=[f"{topic}.*"], retention=RetentionPolicy.INTEREST
+            )
+
+    app = app_with(KeepsOnlyForGroups, engine, server)
+
+    with plain_client(server) as (client, connection):
+        for topic, partition in (("tally", 3), ("tally-dead-letter", 0)):
+            connection.call(client.send, topic, partition, WireMessage({}, b"early"))
+            assert connection.call(client.jetstream.stream_info, topic).state.messages == 1
+    assert [result.status for result in app.create_topics()] == ["exists"] * 2
+
+
+def test_topics_create_reports_a_group_that_cannot_be_created(engine, server):
+    app = create_app(engine, server.url, group="no.dots")
+
+    assert ("group", "failed") in [(result.kind, result.status) for result in app.create_topics()]
+
+
+def test_a_full_broker_is_an_outage_that_uses_no_attempt(server):
+    manager = NatsEventManager(_SERIALIZER, server.url)
+    manager.topics = only("full")
+    limits = {"max_bytes": 1, "discard": DiscardPolicy.NEW}
+    with plain_client(server) as (client, connection):
+        connection.call(
+            lambda: client.jetstream.add_stream(name="full", subjects=["full.*"], **limits)
+        )
+
+    with manager, pytest.raises(EventUnconfirmedError, match="maximum bytes"):
+        manager.publish(Counted(aggregate_id="1", number=1))
+
+
+class Changing(NatsEventManager):
+    def publish_stored(self, message):
+        return super().publish_stored(message)
+
+
+@pytest.mark.parametrize(
+    ("adapter_class", "expected"), [(NatsEventManager, [1, 2, 3]), (Changing, [1, 3])]
+)
+def test_a_returning_worker_takes_expired_events_from_the_outbox_if_they_were_sent_unchanged(
+    engine, server, adapter_class, expected
+):
+    def run(roles, until):
+        ports = punq.Container().register(IEventManager, adapter_class, url=server.url)
+        with ready_app(engine, server, ports=ports, roles=roles) as app:
+            count(app, 1)
+            eventually(until)
+
+    def is_sent():
+        return not rows(engine, "SELECT id FROM outbox_message WHERE sent_at IS NULL")
+
+    run("write,relay,consume", lambda: applied_numbers(engine))
+    age_tables(engine, DAY)
+    run("write,relay", is_sent)
+    age_tables(engine, DAY)
+    with plain_client(server) as (client, connection):
+        connection.call(client.jetstream.purge_stream, "tally")
+
+    run("write,relay,consume", lambda: 3 in applied_numbers(engine)[1])
+
+    assert applied_numbers(engine) == {1: expected}
