@@ -10,11 +10,11 @@ from opentelemetry.sdk.trace import TracerProvider
 from pragmatic_ddd import IEventManager
 from pragmatic_ddd.application.outbox.sending.ordered import is_pipelined, publishes_runs
 from pragmatic_ddd.errors import ConfigurationError, EventPublishError
-from pragmatic_ddd_app import Application
+from pragmatic_ddd_app import Application, Router
 from pragmatic_ddd_local import CountingMetrics, InMemoryEventManager
 from pragmatic_ddd_opentelemetry import Tracing
 from pragmatic_ddd_redis import RedisStreamsEventManager
-from tests.support.custom_broker import custom_broker, topics_with
+from tests.support.custom_broker import CustomBroker, custom_broker, topics_with
 from tests.support.durable.service import Step, publish
 from tests.support.shops.redis import a_client, a_config, entries, forget, unique
 from tests.support.waiting import eventually
@@ -164,6 +164,18 @@ def test_a_forwarding_wrapper_gets_the_metrics_and_formats(service):
     with app:
         assert app.event_manager.metrics is metrics
         assert list(app.event_manager.formats) == ["orders"]
+
+
+def test_a_wrapped_manager_may_have_a_format_for_a_topic_that_the_service_does_not_use(service):
+    router = Router()
+    router.subscriber("desk", event_type=Step)(lambda event: None)
+
+    def create(serializer):
+        formats = {"unused": lambda _: None}
+        return SigningWrapper(CustomBroker(serializer, topics_with("orders"), formats=formats))
+
+    with service(create, routers=[router]) as app:
+        assert list(app.event_manager.formats) == ["unused"]
 
 
 @pytest.mark.parametrize(
