@@ -94,7 +94,8 @@ def stored_output(
         EventSerializationError: The output is binary, and the serializer declares JSON or no type.
     """
     if not FORMAT_HEADERS.isdisjoint(headers):  # copied from another message
-        _remove_format(headers)
+        remove_format(headers)
+        headers.pop(OCCURRED_AT, None)  # it would replace this event's time
     content_type = content_type_of(serializer)
     unchecked: object = output  # OutboxMessage rejects another type
     is_binary = isinstance(unchecked, bytes) and not is_text(output)
@@ -116,7 +117,7 @@ def stored_output(
 
 def stored_body(body: bytes, headers: dict[str, str], content_type: str) -> bytes:
     """Return the payload for a body of this content type, and describe it in ``headers``."""
-    _remove_format(headers)
+    remove_format(headers)
     headers[PAYLOAD_TYPE] = content_type
     if is_text(body):
         return body
@@ -165,6 +166,7 @@ def occurred_at_in(payload: bytes) -> str | None:
     return None if found is None else found[1].decode()
 
 
-def _remove_format(headers: dict[str, str]) -> None:
+def remove_format(headers: dict[str, str]) -> None:
+    """Remove the headers that describe a payload's content type and encoding."""
     for name in FORMAT_HEADERS:
         headers.pop(name, None)

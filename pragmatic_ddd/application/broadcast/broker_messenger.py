@@ -15,6 +15,7 @@ import attrs
 
 from pragmatic_ddd.application.event_origin import occurred_at_of, origin_of
 from pragmatic_ddd.application.inputs.arguments import check_non_blank, implements
+from pragmatic_ddd.application.payloads import binary_body, remove_format
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.errors import (
     BroadcastEnvelopeError,
@@ -61,7 +62,9 @@ def message_of(envelope: AggregateMessageEnvelope) -> OutboxMessage:
 
     The envelope's ``occurred_at`` overrides any ``occurred-at`` entry in its headers.
     """
-    occurred_at = _rfc_3339(envelope.occurred_at)
+    headers = {**envelope.headers, message_headers.OCCURRED_AT: _rfc_3339(envelope.occurred_at)}
+    if binary_body(envelope.payload, headers) is None:  # JSON, even with another message's headers
+        remove_format(headers)
     return OutboxMessage(
         message_id=envelope.message_id,
         aggregate_type=envelope.aggregate_type,
@@ -71,7 +74,7 @@ def message_of(envelope: AggregateMessageEnvelope) -> OutboxMessage:
         event_type=envelope.message_type,
         event_version=envelope.message_version,
         payload=envelope.payload,
-        headers={**envelope.headers, message_headers.OCCURRED_AT: occurred_at},
+        headers=headers,
     )
 
 
