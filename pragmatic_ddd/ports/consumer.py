@@ -109,6 +109,7 @@ class InboundMessage(Generic[RawT]):
         rejection: A reason to dead-letter it without calling any subscriber.
         around_attempt: Returns a context manager that is entered around each attempt.
         as_foreign: Returns the message for a topic's decoder, if the adapter supports formats.
+            For a CloudEvent, the result needs its ``attributes``.
     """
 
     raw: RawT

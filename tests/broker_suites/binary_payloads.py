@@ -134,3 +134,28 @@ class BinaryPayloadTests:
 
         assert "application/octet-stream" in letter.error
         assert handled == [EVERY_BYTE]
+
+    @pytest.mark.slow
+    def test_a_dead_letter_reaches_a_decoder_that_was_added_later(self, application, topic):
+        def decode(message):
+            return Decoded(aggregate_id=message.attributes["subject"], data=message.body)
+
+        writer = application(
+            "shop", events=[Scanned], serializer=RawSerializer(), roles="write,relay"
+        )
+        handled = []
+        before = application("desk", events=[Scanned])
+        before.subscriber("desk", event_type=Scanned)(lambda event: None)
+        after = application("desk", events=[Decoded], formats={topic: decode})
+        after.subscriber("desk", event_type=Decoded)(lambda event: handled.append(event.data))
+        self.create_topics(before)
+
+        with before, writer:
+            record(writer, [Scanned(aggregate_id="a", data=EVERY_BYTE)])
+            wait_for(before.dead_letters.search, PATIENCE_SECONDS, "the dead letter")
+        with after:
+            (letter,) = after.dead_letters.search()
+            assert after.dead_letters.redrive([letter.id]) == 1
+            wait_for(lambda: handled, PATIENCE_SECONDS, "the redriven event")
+
+        assert handled == [EVERY_BYTE]

@@ -37,12 +37,7 @@ from pragmatic_ddd.application.inputs.arguments import safe_repr
 from pragmatic_ddd.application.logs.log_lines import error_text
 from pragmatic_ddd.application.message_context import AttemptState, current_attempt
 from pragmatic_ddd.application.metrics import record_metric, report_unrecognized
-from pragmatic_ddd.application.payloads import (
-    JSON,
-    body_of,
-    content_type_of,
-    is_json,
-)
+from pragmatic_ddd.application.payloads import JSON, body_of, content_type_of, is_json
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.errors import (
     EventDeserializationError,
@@ -68,8 +63,8 @@ SLOW_HANDLER_THRESHOLD: Final = dt.timedelta(seconds=60)
 _UNKNOWN = "(unknown)"
 _NOT_AN_EVENT = "not an event (no 'type' attribute), and its topic has no decoder in formats="
 _NO_AS_FOREIGN = (
-    "not an event (no 'type' attribute), and the adapter cannot pass it to a decoder in formats=: "
-    "set InboundMessage.as_foreign"
+    "not a CloudEvent in JSON, and the adapter cannot pass it to a decoder in formats=: run it in "
+    "a ConsumerEngine, and set InboundMessage.as_foreign, with the attributes of a CloudEvent"
 )
 _MAX_IGNORED_TYPES = 1000
 _MAX_TRACKED_MESSAGES = 1000
@@ -196,6 +191,8 @@ class EventConsumption:
         """
         done = self._final_outcomes(key)
         try:
+            if self.formats:
+                self._reject_if_for_decoder(event_type, read, where)
             contextvars.copy_context().run(self.deliver, event_type, read, done=done, where=where)
         except Exception as error:
             is_last = final or is_final(error)
@@ -216,26 +213,49 @@ class EventConsumption:
         try:
             return self._readable_foreign(message)
         except UnreadableBodyError:  # its dead letter needs the id and key for a redrive
-            return None if message.as_foreign is None else message.as_foreign()
+            return _as_foreign(message)
 
     def _readable_foreign(self, message: InboundMessage[Any]) -> ForeignMessage | None:
         """Like ``foreign``, but raise ``UnreadableBodyError`` if a decoder could not read it."""
         if not self.formats:
             return None
-        if message.as_foreign is None:
-            if message.event_type or _type_in_envelope(message.read):
-                return None
-            # Its topic is unknown, so a decoder may want it.
-            raise UnreadableBodyError("", "", f"{message.description}: {_NO_AS_FOREIGN}")
-        foreign = message.as_foreign()
+        if (foreign := _as_foreign(message)) is None:
+            self._reject_if_for_decoder(message.event_type, message.read, message.description)
+            return None
         if (format_ := self.formats.get(foreign.topic)) is None:
             return None
         if not message.event_type and not _type_in_envelope(message.read):
             return foreign
+        if message.event_type and not foreign.attributes:
+            self._reject_if_for_decoder(message.event_type, message.read, message.description)
+            return None
         cloud_event = cloud_event_for_decoder(foreign, format_, self.serializer)
         if cloud_event is not None:
             _type_in_envelope(message.read)  # raises if the adapter could not read the body
         return cloud_event
+
+    def _reject_if_for_decoder(
+        self, event_type: str, read: Callable[[], ReceivedEvent], where: str
+    ) -> None:
+        """Raise ``UnreadableBodyError`` for a message that would be ignored, but may be wanted.
+
+        It is for an adapter that cannot pass the message to a decoder.
+        """
+        event_type = event_type or _type_in_envelope(read)
+        if event_type and self._is_known(event_type):
+            return
+        topic = ""
+        needs_decoder = not event_type
+        try:
+            received = read()
+            topic = received.topic
+            needs_decoder = not is_json(received.message.headers.get(PAYLOAD_TYPE) or JSON)
+        except EventDeserializationError as error:
+            topic = error.topic
+        except (LookupError, TypeError, ValueError):  # from an adapter that only reads events
+            pass
+        if needs_decoder and (not topic or topic in self.formats):
+            raise UnreadableBodyError(event_type, "", f"{where}: {_NO_AS_FOREIGN}")
 
     def _decoded(self, message: InboundMessage[Any]) -> InboundMessage[Any] | Unrecognized | None:
         """Return a message that reads as an event, or ``None`` if it is for another recipient.
@@ -450,6 +470,16 @@ class EventConsumption:
         addressee = Addressee(subscriber=subscriber.code, consumer_group=self.group)
         self.delay(attrs.evolve(received, addressee=addressee), subscriber)
         done[subscriber.code] = SubscriberOutcome(subscriber, Outcome.SUCCEEDED)
+
+
+def _as_foreign(message: InboundMessage[Any]) -> ForeignMessage | None:
+    """Return the message for a decoder, or ``None`` if the adapter cannot provide it."""
+    try:
+        return None if message.as_foreign is None else message.as_foreign()
+    except Exception:
+        if message.event_type:  # released adapters expect the call only for other messages
+            return None
+        raise
 
 
 def _type_in_envelope(read: Callable[[], ReceivedEvent]) -> str:

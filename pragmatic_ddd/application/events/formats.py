@@ -185,6 +185,7 @@ def cloud_event_for_decoder(
         return None
     try:
         attributes, body = wire.in_binary_mode(message.attributes, message.body, where="")
+        attributes, body = wire.in_bare_form(attributes, body)
     except EventDeserializationError:  # reported when it is read as an event
         return None
     content_type = attributes.get(wire.DATACONTENTTYPE) or JSON

@@ -30,6 +30,7 @@ from pragmatic_ddd.application.payloads import (
     JSON,
     STRUCTURED,
     binary_body,
+    body_of,
     content_type_of,
     is_content_type,
     is_json,
@@ -158,7 +159,8 @@ def direct_message(event: DomainEvent, serializer: IEventSerializer) -> OutboxMe
     headers = inherited_headers() | ({} if code is None else {message_headers.OPERATION_CODE: code})
     payload = serializer.serialize(event)
     # Without a table, released programs can send undeclared output that is not UTF-8.
-    is_sendable = not isinstance(payload, bytes) or (payload and b"\0" not in payload)
+    unchecked: object = payload  # OutboxMessage rejects another type
+    is_sendable = not isinstance(unchecked, bytes) or (payload and b"\0" not in payload)
     if content_type_of(serializer) is not None or not is_sendable:
         payload = stored_output(payload, headers, event, serializer)
     return OutboxMessage(
@@ -266,8 +268,9 @@ def received_event(
         )
     except ValueError as error:
         field = f"attributes[{error.name!r}]" if isinstance(error, _InvalidAttributeError) else ""
-        event_type = attributes.get(TYPE, "")
-        raise EventDeserializationError(event_type, field, f"{where}: {error}") from error
+        invalid = EventDeserializationError(attributes.get(TYPE, ""), field, f"{where}: {error}")
+        invalid.topic = topic
+        raise invalid from error
 
 
 def is_source(_: object, attribute: "attrs.Attribute[str]", value: object) -> None:
@@ -306,6 +309,19 @@ def in_binary_mode(
         if isinstance(event_type, str):
             raise EventDeserializationError(event_type, "", f"{where}: {error}") from error
         raise EventDeserializationError("", ENVELOPE, f"{where}: {error}") from error
+
+
+def in_bare_form(attributes: Mapping[str, str], body: bytes) -> tuple[Mapping[str, str], bytes]:
+    """Return a CloudEvent with its true content type and bytes, if it was sent in the stored form.
+
+    Raises:
+        EventDeserializationError: It has that form, and an attribute is missing or invalid.
+    """
+    if PAYLOAD_TYPE not in attributes.get(HEADERS, ""):
+        return attributes, body
+    message = received_event(attributes, body, where="").message
+    content_type = message.headers.get(PAYLOAD_TYPE) or JSON
+    return {**attributes, DATACONTENTTYPE: content_type}, body_of(message)
 
 
 def _members(body: bytes) -> dict[str, object]:

@@ -18,3 +18,4 @@ class TestNativeClient(BinaryPayloadTests):
 
     # librocketmq 2.1.0 keeps its queues until its process ends, so the second consumer gets none.
     test_a_service_that_reads_only_json_keeps_a_dead_letter_for_later = None
+    test_a_dead_letter_reaches_a_decoder_that_was_added_later = None

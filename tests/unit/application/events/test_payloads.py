@@ -1,12 +1,14 @@
 """Payloads that are not JSON: their stored form, their wire form, and who receives them."""
 
 import base64
+import datetime as dt
 import json
 from unittest import mock
 
 import attrs
 import pytest
 
+from pragmatic_ddd.application.broadcast.broker_messenger import envelope_of, message_of
 from pragmatic_ddd.application.events import (
     Dispatcher,
     EventConsumption,
@@ -16,6 +18,7 @@ from pragmatic_ddd.application.events import (
     body_of,
     received_event,
 )
+from pragmatic_ddd.application.events.dead_letters import dead_letter_of, redrive_attributes
 from pragmatic_ddd.application.events.formats import checked_formats, restored
 from pragmatic_ddd.application.events.wire_format import direct_message
 from pragmatic_ddd.application.metrics import NoMetrics
@@ -29,6 +32,7 @@ from tests.support.warning_codes import warning_codes
 _BINARY = [EVERY_BYTE, b"", b"\0", b"\xff"]
 _TEXT = [b"text", "é".encode(), b'{"$base64":"AA=="}', b'{"occurred_at":"2020-01-01T00:00:00Z"}']
 _PROTOBUF = "application/protobuf"
+_LATER = dt.datetime(2100, 1, 1, tzinfo=dt.UTC)
 
 
 def encoded(data, serializer=None, **options):
@@ -111,6 +115,33 @@ def test_headers_that_were_copied_from_a_binary_message_do_not_describe_a_text()
     assert body_of(message) == b'{"$base64":"AA=="}'
 
 
+def test_headers_that_were_copied_from_a_binary_message_do_not_change_the_time():
+    _, cause = encoded(EVERY_BYTE)
+    encoding = EventEncoding(serializer=RawSerializer(), headers=lambda: cause.headers)
+    event = Scanned(aggregate_id="a", data=b"\xff", occurred_at=_LATER)
+
+    assert encoding.decode(encoding.encode(event, aggregate_type="scan")).occurred_at == _LATER
+
+
+@pytest.mark.parametrize("data", [EVERY_BYTE, b"{}"])
+def test_a_broadcast_with_the_headers_of_its_cause_is_json(data):
+    _, cause = encoded(data)
+    original = envelope_of(EventEncoding(serializer=RawSerializer()).decode(cause))
+
+    attributes = attributes_of(message_of(attrs.evolve(original, payload=b'{"total":1}')))
+
+    assert attributes["datacontenttype"] == "application/json"
+    assert "headers" not in attributes
+
+
+def test_a_forwarded_envelope_keeps_its_binary_body():
+    _, cause = encoded(EVERY_BYTE)
+
+    original = envelope_of(EventEncoding(serializer=RawSerializer()).decode(cause))
+
+    assert attributes_and_body(message_of(original)) == attributes_and_body(cause)
+
+
 def test_the_size_limit_applies_to_the_stored_form():
     with pytest.raises(EventSerializationError, match="358 bytes as base64, at most 300"):
         encoded(EVERY_BYTE, largest_payload_bytes=300)
@@ -121,6 +152,11 @@ def test_an_event_is_published_without_the_outbox(content_type, data):
     message = direct_message(Scanned(aggregate_id="a", data=data), RawSerializer(content_type))
 
     assert attributes_and_body(message)[1] == data
+
+
+class ListingSerializer(RawSerializer):
+    def knows(self, event_type):
+        return event_type == Scanned.event_type
 
 
 class Consumer:
@@ -134,30 +170,45 @@ class Consumer:
             names={},
             registry=registry,
             dispatcher=Dispatcher(registry, NoMetrics()),
-            serializer=RawSerializer(content_type),
+            serializer=ListingSerializer(content_type),
             metrics=NoMetrics(),
             formats=checked_formats({"supplier": self._decode}),
         )
 
-    def receive(self, attributes, body, *, has_as_foreign=True):
-        foreign = restored(ForeignMessage(body=body, topic="supplier", id="7"), attributes)
+    def receive(self, attributes, body, *, topic="supplier", **overrides):
+        foreign = restored(ForeignMessage(body=body, topic=topic, id="7"), attributes)
         message = InboundMessage(
             raw=body,
             key="7",
-            lane="supplier",
+            lane="queue",
             description="message 7",
             event_type=attributes.get("type", ""),
-            read=lambda: received_event(attributes, body, where="message 7"),
-            as_foreign=(lambda: foreign) if has_as_foreign else None,
+            read=lambda: received_event(attributes, body, where="message 7", topic=topic),
+            as_foreign=lambda: foreign,
         )
-        self.consumption.handle_all([message], self._handle)
+        self.consumption.handle_all([attrs.evolve(message, **overrides)], self._handle)
+
+    def receive_without_as_foreign(self, attributes, body, *, topic="supplier"):
+        self.receive(attributes, body, topic=topic, as_foreign=None)
+
+    def receive_without_engine(self, attributes, body, *, topic="supplier"):
+        self.consumption.handle(
+            attributes.get("type", ""),
+            lambda: received_event(attributes, body, where="message 7", topic=topic),
+            key="7",
+            final=False,
+            where="message 7",
+        )
 
     def _decode(self, message):
         self.decoded.append(message)
         return Scanned(aggregate_id="a", data=b"decoded")
 
     def _handle(self, messages):
-        self.handled += [body_of(message.read().message) for message in messages]
+        for message in messages:
+            self.consumption.deliver(message.event_type, message.read, done={}, where="message 7")
+            if message.event_type == Scanned.event_type:
+                self.handled.append(body_of(message.read().message))
 
 
 _SUPPLIERS = {"specversion": "1.0", "id": "e-1", "type": "arrived", "datacontenttype": _PROTOBUF}
@@ -188,11 +239,65 @@ def test_own_events_bypass_the_decoder(written_as):
     assert (consumer.handled, consumer.decoded) == ([b"own"], [])
 
 
-def test_a_message_that_the_adapter_cannot_pass_to_a_decoder_is_not_dropped():
+@pytest.mark.parametrize("data", [EVERY_BYTE, b"", b"text"])
+def test_the_decoder_gets_the_bare_bytes_of_a_message_in_the_stored_form(data):
     consumer = Consumer(None)
-    consumer.receive(*attributes_and_body(encoded(b"event")[1]), has_as_foreign=False)
+    _, message = encoded(data, RawSerializer(_PROTOBUF))
+    sent = attributes_of(attrs.evolve(message, headers={}))
+
+    consumer.receive(sent | {"headers": json.dumps(message.headers)}, message.payload)
+
+    assert consumer.handled == [b"decoded"]
+    assert consumer.decoded[0].body == data
+    assert consumer.decoded[0].attributes["datacontenttype"] == _PROTOBUF
+
+
+def test_a_dead_letter_from_before_the_decoder_reaches_it_after_a_redrive():
+    consumer = Consumer(None)
+    sent = _SUPPLIERS | {"source": "/erp", "subject": "a"}
+    letter = dead_letter_of("1", sent, EVERY_BYTE, topic="supplier", details={})
+
+    # RabbitMQ delivers a copy through the group's own exchange.
+    consumer.receive(redrive_attributes(letter, "desk")[0], letter.payload, topic="desk")
+
+    assert consumer.handled == [b"decoded"]
+
+
+_LIMITED_ADAPTERS = [Consumer.receive_without_as_foreign, Consumer.receive_without_engine]
+_FOR_DECODER = [{}, _SUPPLIERS | {"subject": "a"}]
+
+
+@pytest.mark.parametrize("receive", _LIMITED_ADAPTERS)
+@pytest.mark.parametrize("topic", ["supplier", ""], ids=["its topic", "an unknown topic"])
+@pytest.mark.parametrize("attributes", _FOR_DECODER, ids=["foreign", "CloudEvent"])
+def test_a_message_that_the_adapter_cannot_pass_to_a_decoder_is_rejected(
+    receive, topic, attributes
+):
+    with pytest.raises(EventDeserializationError, match="as_foreign"):
+        receive(Consumer(None), attributes, b"12 pieces", topic=topic)
+
+
+@pytest.mark.parametrize("receive", _LIMITED_ADAPTERS)
+@pytest.mark.parametrize("attributes", _FOR_DECODER, ids=["foreign", "CloudEvent"])
+def test_such_an_adapter_still_ignores_the_messages_of_other_topics(receive, attributes, caplog):
+    receive(Consumer(None), attributes, b"12 pieces", topic="shared")
+
+    assert warning_codes(caplog) == ["unknown-event-type" if attributes else "unrecognized-message"]
+
+
+def test_a_cloud_event_is_rejected_if_as_foreign_omits_its_attributes():
+    foreign = ForeignMessage(body=EVERY_BYTE, topic="supplier")
 
     with pytest.raises(EventDeserializationError, match="as_foreign"):
-        consumer.receive({}, b'{"pieces": 12}', has_as_foreign=False)
+        Consumer(None).receive(_FOR_DECODER[1], EVERY_BYTE, as_foreign=lambda: foreign)
+
+
+@pytest.mark.parametrize("as_foreign", [None, lambda: {}["supplier-id"]], ids=["unset", "failing"])
+@pytest.mark.parametrize("content_type", [None, _PROTOBUF])
+def test_own_events_need_no_as_foreign(as_foreign, content_type):
+    consumer = Consumer(content_type)
+    _, message = encoded(b"event", RawSerializer(content_type))
+
+    consumer.receive(*attributes_and_body(message), as_foreign=as_foreign)
 
     assert consumer.handled == [b"event"]
