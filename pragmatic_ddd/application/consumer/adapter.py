@@ -7,7 +7,7 @@ import re
 import zlib
 from abc import abstractmethod
 from collections.abc import Awaitable, Collection, Iterator, Sequence
-from typing import ClassVar, Final
+from typing import TYPE_CHECKING, ClassVar, Final, cast
 
 from pragmatic_ddd.application.background.threads import start_thread
 from pragmatic_ddd.application.configuration import MappingConfigurationSource
@@ -22,6 +22,7 @@ from pragmatic_ddd.application.consumer.engine import ConsumerEngine
 from pragmatic_ddd.application.consumer.partition_source import (
     PartitionSource,
     Received,
+    Subscription,
     confirmed_id,
 )
 from pragmatic_ddd.application.consumer.processing import MessageProcessor
@@ -103,6 +104,11 @@ class BrokerAdapter(BrokerEventManager):
     ) -> None:
         if not getattr(self, "config_prefix", None):
             raise TypeError(f"{type(self).__name__} must set config_prefix to its broker's name")
+        if isinstance(errors := cast("object", self.connection_errors), type):
+            raise TypeError(
+                f"{type(self).__name__}.connection_errors must be a tuple, got a class: "
+                f"write ({errors.__name__},)"
+            )
         super().__init__(serializer, NO_TOPICS)
         self.config = BrokerAdapterConfig() if config is None else config
         check_type("config", self.config, BrokerAdapterConfig)
@@ -110,6 +116,19 @@ class BrokerAdapter(BrokerEventManager):
         self.__connection: AdapterConnection | None = None
         self.__engine: ConsumerEngine[Received] | None = None
         self.__sources: dict[tuple[str, int], PartitionSource] = {}
+
+    if not TYPE_CHECKING:  # a type checker would accept every misspelt attribute
+
+        def __getattr__(self, name: str) -> object:
+            try:
+                return object.__getattribute__(self, name)
+            except AttributeError as error:
+                if "_BrokerAdapter__sources" in vars(self):
+                    raise
+                raise AttributeError(
+                    f"{error}: {type(self).__name__}.__init__ must first call "
+                    "super().__init__(serializer)"
+                ) from None
 
     @abstractmethod
     def connect(self) -> Awaitable[None] | None:
@@ -133,7 +152,9 @@ class BrokerAdapter(BrokerEventManager):
         """Prepare to receive, and create the group on the broker if it is new. Optional.
 
         It is called for each partition after each ``connect``, before the first ``receive``.
-        ``topics create`` also calls it, for the dead-letter topic too, and then disconnects.
+        It is also called for the dead-letter topic, before a connection's first dead letter.
+        ``topics create`` calls it for both, and then disconnects. It must succeed even while
+        another worker has the partition.
         """
 
     @abstractmethod
@@ -274,7 +295,7 @@ class BrokerAdapter(BrokerEventManager):
             # After an outage, the broker may keep nothing until this worker's group is back.
             if (source := self.__sources.get((topic, partition))) is not None:
                 with contextlib.suppress(SourceUnavailableError):  # the consumer reports it
-                    source.subscribe(number)
+                    source.subscription.ensure(number)
             result = connection.call(self.send, topic, partition, outgoing, on=number)
             return Receipt(confirmed_id(result))
         except NotConnectedError as error:
@@ -314,9 +335,16 @@ class BrokerAdapter(BrokerEventManager):
         self, connection: AdapterConnection, topics: Sequence[str], group: str
     ) -> ConsumerEngine[Received]:
         config = self.config
+        dead_letters = Subscription(self, connection, (group + wire.DEAD_LETTER_SUFFIX, 0, group))
         self.__sources = {
             (topic, partition): PartitionSource(
-                adapter=self, connection=connection, topic=topic, partition=partition, group=group
+                adapter=self,
+                connection=connection,
+                topic=topic,
+                partition=partition,
+                group=group,
+                subscription=Subscription(self, connection, (topic, partition, group)),
+                dead_letters=dead_letters,
             )
             for topic, partition in self.__partitions_of(topics)
         }

@@ -72,6 +72,24 @@ class Received:
     connection: int
 
 
+@attrs.define(eq=False)
+class Subscription:
+    """A group's subscription to one partition, which each connection needs again."""
+
+    adapter: IMovesMessages
+    connection: AdapterConnection
+    position: tuple[str, int, str]
+    _subscribed_on: int | None = attrs.field(default=None, init=False)
+    _lock: threading.Lock = attrs.field(factory=threading.Lock, init=False, repr=False)
+
+    def ensure(self, number: int) -> None:
+        """Subscribe once on the connection with this number. Thread-safe."""
+        with self._lock:
+            if self._subscribed_on != number:
+                self.connection.call(self.adapter.subscribe, *self.position, on=number)
+                self._subscribed_on = number
+
+
 @attrs.define(eq=False, kw_only=True)
 class PartitionSource:
     """An ``IMessageSource`` with one lane.
@@ -85,10 +103,10 @@ class PartitionSource:
     topic: str
     partition: int
     group: str
+    subscription: Subscription
+    dead_letters: Subscription
     _lanes: ILanes[Received] = attrs.field(init=False, repr=False)
     _receiving_on: int | None = attrs.field(default=None, init=False)
-    _subscribed_on: int | None = attrs.field(default=None, init=False)
-    _subscribing: threading.Lock = attrs.field(factory=threading.Lock, init=False, repr=False)
 
     @property
     def name(self) -> str:
@@ -99,14 +117,7 @@ class PartitionSource:
         """Subscribe before the start ends, because some brokers keep nothing for a new group."""
         self._lanes = lanes
         with contextlib.suppress(SourceUnavailableError):  # `receive` repeats and reports it
-            self.subscribe(self.connection.current())
-
-    def subscribe(self, number: int) -> None:
-        """Subscribe once on each connection. Thread-safe."""
-        with self._subscribing:
-            if self._subscribed_on != number:
-                self.connection.call(self.adapter.subscribe, *self._position, on=number)
-                self._subscribed_on = number
+            self.subscription.ensure(self.connection.current())
 
     def receive(self) -> None:
         """Add the next messages, once the previous ones are acknowledged."""
@@ -115,7 +126,7 @@ class PartitionSource:
         if self._receiving_on != number:
             lanes.revoke()  # the broker redelivers them, and their handles are no longer valid
             self._receiving_on = number
-        self.subscribe(number)
+        self.subscription.ensure(number)
         if not lanes.wait_until(lambda: lanes.is_open and not lanes.size(self.name), _WAIT_SECONDS):
             return
         next_poll = time.monotonic() + _MIN_POLL_SECONDS
@@ -161,8 +172,10 @@ class PartitionSource:
         details = {**dead_letter_headers(failure), "dead_letter_topic": self.topic}
         added_headers = {name: header_value(text) for name, text in details.items()}
         letter = WireMessage({**original.headers, **added_headers}, original.body)
-        topic = self.group + wire.DEAD_LETTER_SUFFIX
-        confirmed_id(self.connection.call(self.adapter.send, topic, 0, letter))
+        topic, partition, _ = self.dead_letters.position
+        number = self.connection.current()
+        self.dead_letters.ensure(number)  # some brokers discard what no group has subscribed to
+        confirmed_id(self.connection.call(self.adapter.send, topic, partition, letter, on=number))
 
     def wake(self) -> None:
         """Do nothing, because the adapter's ``receive`` returns within a second."""

@@ -4,9 +4,11 @@ import asyncio
 import datetime as dt
 
 import pytest
+import sqlalchemy as sa
 
 from pragmatic_ddd.application.consumer import BrokerAdapter, BrokerAdapterConfig
 from pragmatic_ddd.testing.event_manager import CONTRACT_EVENTS
+from pragmatic_ddd_app import Application
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 
 _SERIALIZER = OrjsonEventSerializer(EventTypeRegistry(*CONTRACT_EVENTS))
@@ -45,3 +47,30 @@ def test_an_adapter_needs_a_name():
 def test_an_adapters_own_config_is_rejected():
     with pytest.raises(TypeError, match="BrokerAdapterConfig"):
         an_adapter({"partitions": 2}, config_prefix="mq")
+
+
+def test_an_adapter_that_skips_the_base_constructor_is_told_to_call_it():
+    adapter = an_adapter(config_prefix="mq", __init__=lambda self, *arguments: None)
+
+    with pytest.raises(AttributeError, match=r"Mine.__init__ must first call super\(\).__init__"):
+        Application.service(
+            "shop",
+            sa.create_engine("sqlite://"),
+            metadata=sa.MetaData(),
+            event_manager=lambda serializer: adapter,
+            topic="shop",
+        ).create_topics()
+    with pytest.raises(AttributeError, match="must first call super"):
+        adapter.start()
+
+
+def test_another_missing_attribute_keeps_its_error():
+    adapter = an_adapter(config_prefix="mq", url=property(lambda self: self.client))
+
+    with pytest.raises(AttributeError, match=r"has no attribute 'client'$"):
+        _ = adapter.url
+
+
+def test_connection_errors_without_a_comma_are_rejected():
+    with pytest.raises(TypeError, match=r"write \(EOFError,\)"):
+        an_adapter(config_prefix="mq", connection_errors=EOFError)

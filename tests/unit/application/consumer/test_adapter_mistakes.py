@@ -199,6 +199,30 @@ def test_the_group_exists_before_the_first_send_after_an_outage():
         wait_for_numbers(desk, [0])
 
 
+def test_a_dead_letter_is_kept_by_a_broker_that_keeps_nothing_without_a_group():
+    subscribed = []
+    kept = []
+
+    class KeepsOnlyForGroups(ListAdapter):
+        def subscribe(self, topic, partition, group):
+            subscribed.append(topic)
+
+        def send(self, topic, partition, message):
+            if topic in subscribed:
+                kept.append(message.body)
+            return "1"
+
+    adapter = KeepsOnlyForGroups()
+    fill(adapter, 2)
+    adapter.log = [WireMessage(sent.headers, b"?", handle=sent.handle) for sent in adapter.log]
+
+    with consuming(adapter):
+        eventually(lambda: adapter.offset == 2)
+
+    assert kept == [b"?", b"?"]
+    assert subscribed == ["parcels", "desk-dead-letter"]
+
+
 def test_equal_bodies_without_ids_are_not_taken_for_a_redelivery():
     class LosingAConfirmation(ListAdapter):
         def acknowledge(self, message):
