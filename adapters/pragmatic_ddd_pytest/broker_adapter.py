@@ -13,6 +13,7 @@ Run it against a real broker::
 
 import contextlib
 import datetime as dt
+import time
 import uuid
 from abc import abstractmethod
 from collections import defaultdict
@@ -42,7 +43,13 @@ from pragmatic_ddd.testing.broker import (
     ContractOutbox,
     IBrokerUnderTest,
 )
-from pragmatic_ddd.testing.broker.binding import ParcelDesk, Stored, parcels
+from pragmatic_ddd.testing.broker.binding import (
+    ORDER_ADVICE,
+    ParcelDesk,
+    Stored,
+    expect_numbers,
+    parcels,
+)
 from pragmatic_ddd.testing.event_manager import CONTRACT_EVENTS, EventManagerContract, ParcelSent
 from pragmatic_ddd_app import Application, Router
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
@@ -54,6 +61,8 @@ _Client = tuple[BrokerAdapter, AdapterConnection]
 
 _SERIALIZER: Final = OrjsonEventSerializer(EventTypeRegistry(*CONTRACT_EVENTS))
 _EVERY_BYTE: Final = bytes(range(256))
+# A client or a framing may strip, split or skip these.
+_FRAGILE_BODIES: Final = (b"", b" \t\r\n", b"\n\r\n text \r\n\n", b"\0\0", b"")
 _RETRY_BACKOFF: Final = dt.timedelta(milliseconds=100)
 _SHUTDOWN_TIMEOUT: Final = dt.timedelta(seconds=2)
 
@@ -161,6 +170,30 @@ class _Broker:
             message = WireMessage(headers_of(attributes), body)
             connection.call(client.send, self.topic, partition, message)
 
+    def round_trip(self, bodies: Sequence[bytes], seconds: float) -> list[list[WireMessage]]:
+        """Send the bodies to every partition, and return what each one delivers of them."""
+        end = WireMessage({"ce-id": "end"}, b"end")
+        with self.client() as (client, connection):
+
+            def exchange(partition: int) -> list[WireMessage]:
+                position = (self.topic, partition, self._reader_group)
+                connection.call(client.subscribe, *position)
+                for number, body in enumerate(bodies):
+                    message = WireMessage({"ce-id": f"{partition}-{number}"}, body)
+                    connection.call(client.send, self.topic, partition, message)
+                connection.call(client.send, self.topic, partition, end)
+                received: dict[str | None, WireMessage] = {}  # a duplicate is allowed
+                deadline = time.monotonic() + seconds
+                while "end" not in received and time.monotonic() < deadline:
+                    for message in connection.call(client.receive, *position):
+                        received.setdefault(attributes_in(message.headers).get("id"), message)
+                        connection.call(client.acknowledge, message)
+                received.pop("end", None)
+                return list(received.values())
+
+            with ThreadPoolExecutor(client.config.partitions) as threads:
+                return list(threads.map(exchange, range(client.config.partitions)))
+
     @contextlib.contextmanager
     def outage(self) -> Iterator[None]:
         with self._adapter.outage():
@@ -237,7 +270,7 @@ class BrokerAdapterContract(EventManagerContract, BrokerContract, BrokerEngineCo
             app.event_manager.publish_all([first, first, second, first, third])
             self._wait_until(lambda: third.number in desk.numbers_done("p-1"), desk.done.so_far)
 
-        _expect(desk.numbers_tried("p-1"), [0, 1, 2])
+        expect_numbers(desk.numbers_tried("p-1"), [0, 1, 2])
 
     def test_binary_payload_reaches_a_durable_subscriber_unchanged(
         self, adapter: AdapterUnderTest, broker: IBrokerUnderTest, tmp_path: Path
@@ -255,6 +288,37 @@ class BrokerAdapterContract(EventManagerContract, BrokerContract, BrokerEngineCo
         _expect(found.attributes["datacontenttype"], serializer.content_type)
         _expect(handled, event)
 
+    def test_message_stays_in_its_partition(self, broker: _Broker) -> None:
+        count = 12
+
+        delivered = broker.round_trip([b"text"] * count, self._seconds)
+
+        for partition, messages in enumerate(delivered):
+            _expect(
+                [attributes_in(message.headers).get("id") for message in messages],
+                [f"{partition}-{number}" for number in range(count)],
+                "Use the argument partition in send and receive, and keep the order and headers",
+            )
+
+    def test_message_body_is_unchanged_even_if_empty_or_blank(self, broker: _Broker) -> None:
+        for messages in broker.round_trip(_FRAGILE_BODIES, self._seconds):
+            _expect(
+                [message.body for message in messages],
+                list(_FRAGILE_BODIES),
+                "Do not strip, split or decode a body, and deliver an empty one as a message",
+            )
+
+    def test_message_ids_are_unique_within_the_topic(self, broker: _Broker) -> None:
+        """A decoder may derive an event's id from it, so an equal id would drop that event."""
+        delivered = broker.round_trip([b"text"] * 2, self._seconds)
+
+        ids = [message.id for messages in delivered for message in messages if message.id]
+        _expect(
+            ids,
+            list(dict.fromkeys(ids)),
+            "Give each message of a topic its own id, across all partitions, or omit the id",
+        )
+
     def test_unacknowledged_message_blocks_its_partition_and_is_redelivered(
         self, broker: _Broker
     ) -> None:
@@ -262,11 +326,13 @@ class BrokerAdapterContract(EventManagerContract, BrokerContract, BrokerEngineCo
         position = (broker.topic, 0, broker.group)
         held: list[bytes] = []
         taken_over: list[bytes] = []
+        ids: defaultdict[bytes, list[str]] = defaultdict(list)
 
         def receive(worker: _Client, bodies: list[bytes], *, acknowledges: bool) -> list[bytes]:
             adapter, connection = worker
             for message in connection.call(adapter.receive, *position):
                 bodies.append(message.body)
+                ids[message.body].append(message.id)
                 if acknowledges:
                     connection.call(adapter.acknowledge, message)
             return bodies
@@ -288,7 +354,13 @@ class BrokerAdapterContract(EventManagerContract, BrokerContract, BrokerEngineCo
                 lambda: taken_over,
             )
 
-        _expect(list(dict.fromkeys(taken_over)), [b"first", b"second"])
+        _expect(
+            list(dict.fromkeys(taken_over)),
+            [b"first", b"second"],
+            f"Turn off automatic acknowledgement. {ORDER_ADVICE}",
+        )
+        first_id, *later_ids = ids[b"first"]
+        _expect(set(later_ids), {first_id}, "Keep a message's id for each redelivery, or omit it")
 
     def test_missing_topic_is_reported_until_it_is_created(self, broker: _Broker) -> None:
         manager = broker.manager()
@@ -346,7 +418,8 @@ def _service(
         engine.dispose()
 
 
-def _expect(actual: object, expected: object) -> None:
+def _expect(actual: object, expected: object, advice: str = "") -> None:
     """Assert with both values in the message, because pytest does not rewrite this package."""
     if actual != expected:
-        raise AssertionError(f"expected {expected!r}, got {actual!r}")
+        problem = f"expected {expected!r}, got {actual!r}"
+        raise AssertionError(f"{problem}. {advice}" if advice else problem)

@@ -339,6 +339,16 @@ class SerializerRoundTripContract(ContractSuite):
         if self.keeps_field_paths:
             assert caught.value.field.startswith(path)
 
+    def test_aggregate_id_round_trips(self, serializer: IEventSerializer) -> None:
+        event = ContractSigned(aggregate_id="contract-42", signer="Ada")
+
+        read = self._read(serializer, serializer.serialize(event), "contract.signed", 2)
+
+        assert read.aggregate_id == event.aggregate_id, (
+            f"expected the aggregate_id {event.aggregate_id!r}, got {read.aggregate_id!r}: "
+            "write it into the payload, because the library does not restore it"
+        )
+
     def test_common_event_fields_round_trip(self, serializer: IEventSerializer) -> None:
         event = ContractSigned(aggregate_id="c-1", signer="Ada", operation_code="sign", pages=3)
 

@@ -70,6 +70,18 @@ class TestEncryption(SerializerRoundTripContract):
         return encrypting
 
 
+def test_the_contract_names_an_aggregate_id_that_is_not_in_the_payload():
+    class OnlyBusinessFields:
+        def serialize(self, event):
+            return event.signer.encode()
+
+        def deserialize(self, payload, *, event_type, event_version):
+            return ContractSigned(aggregate_id="unknown", signer=payload.decode())
+
+    with pytest.raises(AssertionError, match="got 'unknown': write it into the payload"):
+        SerializerRoundTripContract().test_aggregate_id_round_trips(OnlyBusinessFields())
+
+
 class Base(orm.DeclarativeBase): ...
 
 

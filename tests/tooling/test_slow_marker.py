@@ -62,6 +62,7 @@ def test_every_redundant_variant_names_an_existing_test():
     """Otherwise renaming a test would silently bring its variants back into CI."""
     files = {str(path.relative_to(ROOT / "tests")): path for path in ROOT.glob("tests/**/*.py")}
     contracts = "".join(path.read_text() for path in ROOT.glob("pragmatic_ddd/testing/**/*.py"))
+    contracts += (ROOT / "adapters/pragmatic_ddd_pytest/broker_adapter.py").read_text()
     broker_suites = "".join(path.read_text() for path in ROOT.glob("tests/broker_suites/*.py"))
     missing = []
     for file, tests in VARIANTS.items():

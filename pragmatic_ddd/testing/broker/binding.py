@@ -27,6 +27,10 @@ from pragmatic_ddd.testing.event_manager import EventManagerBinding, ParcelSent,
 
 Stored = Callable[[DomainEvent], OutboxMessage]
 _POLL_SECONDS = 0.02
+ORDER_ADVICE = (
+    "Send all events of an aggregate to one partition, which a BrokerAdapter gets as an argument. "
+    "While one consumer has an unacknowledged message, give no other a later one of that partition"
+)
 _MAX_BLOCK_SECONDS = 120.0  # frees a handler that a failed test never released
 
 
@@ -380,6 +384,12 @@ def parcels(of: str, count: int) -> list[ParcelSent]:
 def first_times(numbers: list[int]) -> list[int]:
     """Return the first occurrence of each number, because duplicates may arrive late."""
     return list(dict.fromkeys(numbers))
+
+
+def expect_numbers(actual: list[int], expected: list[int]) -> None:
+    """Assert the numbers of an aggregate's events, and name the usual cause of a wrong order."""
+    advice = "" if actual == sorted(actual) else f". {ORDER_ADVICE}"
+    assert actual == expected, f"expected the events {expected}, got {actual}{advice}"
 
 
 def _key(event: ParcelSent) -> tuple[str, int]:

@@ -10,11 +10,13 @@ import pytest
 
 from pragmatic_ddd.ports import Delivery, IEventManager
 from pragmatic_ddd.testing.broker.binding import (
+    ORDER_ADVICE,
     BrokerBinding,
     IBrokerUnderTest,
     ParcelDesk,
     Stored,
     ToldMetrics,
+    expect_numbers,
     first_times,
     parcels,
 )
@@ -83,7 +85,7 @@ class BrokerConsumingContract(BrokerBinding):
         assert letter.attributes["id"] == message.message_id
         assert letter.attributes["type"] == _SENT
         assert letter.attributes["subject"] == "p-1"
-        assert desk.numbers_tried("p-1") == [0] * self.attempts + [1]
+        expect_numbers(desk.numbers_tried("p-1"), [0] * self.attempts + [1])
         finals = [labels[-1] for labels in metrics.so_far("consume_failed")]
         assert finals == [False] * (self.attempts - 1) + [True]
 
@@ -133,7 +135,7 @@ class BrokerConsumingContract(BrokerBinding):
         manager.publish_stored(stored(a_parcel(1)))
 
         desk.done.wait_for(1, self._seconds)
-        assert desk.numbers_tried("p-1") == [1]
+        expect_numbers(desk.numbers_tried("p-1"), [1])
         assert not broker.dead_letters()
 
     def test_message_without_event_attributes_is_ignored(
@@ -191,7 +193,7 @@ class BrokerConsumingContract(BrokerBinding):
 
         for desk in desks:
             desk.done.wait_for(5, self._seconds)
-            assert desk.numbers_done("p-1") == [0, 1, 2, 3, 4]
+            expect_numbers(desk.numbers_done("p-1"), [0, 1, 2, 3, 4])
 
     def test_consumers_in_a_group_share_the_events(
         self, broker: IBrokerUnderTest, stored: Stored
@@ -229,7 +231,7 @@ class BrokerConsumingContract(BrokerBinding):
         late.start()
 
         desk.done.wait_for(3, self._seconds)
-        assert desk.numbers_done("p-1") == [0, 1, 2]
+        expect_numbers(desk.numbers_done("p-1"), [0, 1, 2])
 
 
 class BrokerSubscribingContract(BrokerBinding):
@@ -391,8 +393,8 @@ class BrokerOrderContract(BrokerBinding):
         desk.done.wait_for(12 * 15, self._seconds)
         for share in shares:
             for of in share:
-                assert desk.numbers_done(of) == list(range(15))
-        assert not desk.overlaps
+                expect_numbers(desk.numbers_done(of), list(range(15)))
+        assert not desk.overlaps, f"events were handled concurrently. {ORDER_ADVICE}"
 
     def test_no_event_overtakes_a_failing_event(
         self, manager: IEventManager, stored: Stored
@@ -407,10 +409,11 @@ class BrokerOrderContract(BrokerBinding):
         self._publish_in_turns(manager, stored, events.values())
 
         desk.done.wait_for(12, self._seconds)
-        assert all(desk.numbers_done(of) == [0, 1, 2, 3] for of in aggregates)
-        assert desk.numbers_tried("p-1") == [0] * self.attempts + [1, 2, 3]
-        assert desk.numbers_tried("p-2") == [0, 1, 2, 2, 3]
-        assert not desk.overlaps
+        for of in aggregates:
+            expect_numbers(desk.numbers_done(of), [0, 1, 2, 3])
+        expect_numbers(desk.numbers_tried("p-1"), [0] * self.attempts + [1, 2, 3])
+        expect_numbers(desk.numbers_tried("p-2"), [0, 1, 2, 2, 3])
+        assert not desk.overlaps, f"events were handled concurrently. {ORDER_ADVICE}"
 
     def test_later_events_are_handled_after_a_dead_letter(
         self, manager: IEventManager, stored: Stored
@@ -423,7 +426,7 @@ class BrokerOrderContract(BrokerBinding):
         self._publish_in_turns(manager, stored, [events])
 
         desk.done.wait_for(3, self._seconds)
-        assert desk.numbers_tried("p-1") == [0] + [1] * self.attempts + [2, 3]
+        expect_numbers(desk.numbers_tried("p-1"), [0] + [1] * self.attempts + [2, 3])
 
     def test_order_is_preserved_when_consumers_join_and_leave(
         self, broker: IBrokerUnderTest, stored: Stored
@@ -455,8 +458,8 @@ class BrokerOrderContract(BrokerBinding):
             lambda: {of: desk.numbers_done(of) for of in aggregates},
         )
         for of in aggregates:
-            assert first_times(desk.numbers_done(of)) == list(range(30))
-        assert not desk.overlaps
+            expect_numbers(first_times(desk.numbers_done(of)), list(range(30)))
+        assert not desk.overlaps, f"events were handled concurrently. {ORDER_ADVICE}"
 
     def test_failing_event_is_not_overtaken_by_another_consumer(
         self, broker: IBrokerUnderTest, stored: Stored
@@ -477,8 +480,8 @@ class BrokerOrderContract(BrokerBinding):
             lambda: {of: desk.numbers_done(of) for of in events},
         )
         for of in events:
-            assert first_times(desk.numbers_done(of)) == [0, 1, 2, 3, 4]
-        assert not desk.overlaps
+            expect_numbers(first_times(desk.numbers_done(of)), [0, 1, 2, 3, 4])
+        assert not desk.overlaps, f"events were handled concurrently. {ORDER_ADVICE}"
 
     def _desk(self, manager: IEventManager) -> ParcelDesk:
         desk = ParcelDesk()

@@ -15,6 +15,7 @@ from pragmatic_ddd.testing.broker.binding import (
     SlowDesk,
     Stored,
     ToldMetrics,
+    expect_numbers,
     first_times,
     parcels,
 )
@@ -49,7 +50,7 @@ class BrokerEngineContract(BrokerBinding):
         is_up.set()
 
         desk.done.wait_for(3, self._seconds)
-        assert desk.numbers_done("p-1") == [0, 1, 2]
+        expect_numbers(desk.numbers_done("p-1"), [0, 1, 2])
         assert not broker.dead_letters()
         self._wait_until(lambda: _health(manager).is_ready, lambda: _health(manager))
 
@@ -77,7 +78,7 @@ class BrokerEngineContract(BrokerBinding):
         consumer.start()
 
         self._wait_until(lambda: 2 in desk.numbers_done("p-1"), lambda: desk.numbers_done("p-1"))
-        assert first_times(desk.numbers_done("p-1")) == [0, 1, 2]
+        expect_numbers(first_times(desk.numbers_done("p-1")), [0, 1, 2])
         assert not broker.dead_letters()
 
     def test_slow_retry_is_visible_in_the_health_report(

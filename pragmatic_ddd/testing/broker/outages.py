@@ -21,6 +21,7 @@ from pragmatic_ddd.testing.broker.binding import (
     ParcelDesk,
     SlowDesk,
     Stored,
+    expect_numbers,
     first_times,
     parcels,
 )
@@ -265,7 +266,7 @@ class BrokerLifeContract(BrokerBinding):
         self._start_consumer(broker, desk)
         rest = list(range(len(done), 20))
         desk.done.wait_for(len(rest), self._seconds)
-        assert desk.numbers_tried("p-1") == rest
+        expect_numbers(desk.numbers_tried("p-1"), rest)
 
     def test_event_is_redelivered_after_the_shutdown_timeout(
         self, broker: IBrokerUnderTest, stored: Stored
@@ -287,7 +288,7 @@ class BrokerLifeContract(BrokerBinding):
             self._wait_until(lambda: 1 in desk.numbers_done("p-1"), desk.done.so_far)
         finally:
             slow.go_on.set()
-        assert first_times(desk.numbers_done("p-1")) == [0, 1]
+        expect_numbers(first_times(desk.numbers_done("p-1")), [0, 1])
 
     def _start_consumer(self, broker: IBrokerUnderTest, desk: ParcelDesk) -> IEventManager:
         """Start and return another consumer in the group."""
