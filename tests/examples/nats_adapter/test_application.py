@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import datetime as dt
 import threading
 
 import punq
@@ -19,9 +20,9 @@ from pragmatic_ddd.ports import ITopicResolver
 from pragmatic_ddd_local import CountingMetrics
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_sqlalchemy import create_sqlite_engine
-from tests.adapters.app.runtime.absence.shop import DAY, age_tables
 from tests.examples.nats_adapter.service import Base, Counted, applied_numbers, count, create_app
 from tests.support.brokers.topics import only
+from tests.support.durable.aging import age_tables
 from tests.support.durable.service import rows
 from tests.support.waiting import eventually
 
@@ -291,9 +292,9 @@ def test_a_returning_worker_takes_expired_events_from_the_outbox_if_they_were_se
         return not rows(engine, "SELECT id FROM outbox_message WHERE sent_at IS NULL")
 
     run("write,relay,consume", lambda: applied_numbers(engine))
-    age_tables(engine, DAY)
+    age_tables(engine, dt.timedelta(days=1))
     run("write,relay", is_sent)
-    age_tables(engine, DAY)
+    age_tables(engine, dt.timedelta(days=1))
     with plain_client(server) as (client, connection):
         connection.call(client.jetstream.purge_stream, "tally")
 

@@ -10,9 +10,8 @@ from pragmatic_ddd import Job
 from pragmatic_ddd_app import Application, Router, enqueue
 from pragmatic_ddd_redis.topology import streams_of
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
-from pragmatic_ddd_sqlalchemy.tables import outbox_message
 from tests.support import servers
-from tests.support.databases import age_rows
+from tests.support.durable.aging import age_tables
 from tests.support.durable.service import PATIENCE, TABLES, Echo, Step, change, publish, rows
 from tests.support.shops.redis import a_client, forget, unique
 from tests.support.waiting import eventually
@@ -20,22 +19,10 @@ from tests.support.waiting import eventually
 DAY = dt.timedelta(days=1)
 WEEK = 7 * DAY
 _PARTITIONS = 2
-_TIMES = {
-    outbox_message: ("created_at", "due_at", "sent_at"),
-    TABLES.subscriptions: ("served_at",),
-    TABLES.deliveries: ("created_at", "due_at", "status_at"),
-    TABLES.queues: ("due_at",),
-}
 
 
 class Invoice(Job, name="absence.invoice"):
     label: str
-
-
-def age_tables(engine, duration):
-    with engine.begin() as connection:
-        for table, columns in _TIMES.items():
-            age_rows(connection, table, columns, duration)
 
 
 class Shop:

@@ -19,8 +19,9 @@ from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS, DatabaseChecks
 from pragmatic_ddd_sqlalchemy.store import kept_rows
 from pragmatic_ddd_sqlalchemy.tables import outbox_message
-from tests.adapters.app.runtime.absence.shop import DAY, WEEK, age_tables
+from tests.adapters.app.runtime.absence.shop import DAY, WEEK
 from tests.support.databases import user_with
+from tests.support.durable.aging import age_tables
 from tests.support.durable.service import (
     HOUR,
     TABLES,
