@@ -1,5 +1,6 @@
 # Prometheus alert rules for pragmatic-ddd.
 # Every process reports the same backlog, so the rules take its maximum and not its sum.
+# Processes of 1.0.0rc1 and earlier lack the outbox_subscriber gauges, so those rules have a fallback.
 groups:
   - name: pragmatic-ddd
     rules:
@@ -12,7 +13,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $value }} events are waiting in the outbox of {{ $labels.job }}"
+          summary: "{{ $value }} events are waiting in the outbox of {{ $labels.job }}{{ with $labels.outbox }} (outbox {{ . }}){{ end }}"
           runbook_url: docs/how-to/runbook.md#backlog
 
       - alert: OutboxOldestUnsentTooOld
@@ -20,7 +21,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "An event of {{ $labels.job }} has been unsent for {{ $value | humanizeDuration }}"
+          summary: "An event of {{ $labels.job }}{{ with $labels.outbox }} (outbox {{ . }}){{ end }} has been unsent for {{ $value | humanizeDuration }}"
           runbook_url: docs/how-to/runbook.md#backlog
 
       # Without read-back, the lag includes Connect's offset.flush.interval.ms: a minute by default.
@@ -29,7 +30,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "An event of {{ $labels.job }} has been unconfirmed for {{ $value | humanizeDuration }}"
+          summary: "An event of {{ $labels.job }}{{ with $labels.outbox }} (outbox {{ . }}){{ end }} has been unconfirmed for {{ $value | humanizeDuration }}"
           runbook_url: docs/how-to/runbook.md#connector-lag
 
       - alert: OutboxCdcSkipped
@@ -56,7 +57,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $value }} FAILED event(s) of {{ $labels.job }} block their aggregates"
+          summary: "{{ $value }} FAILED event(s) of {{ $labels.job }}{{ with $labels.outbox }} (outbox {{ . }}){{ end }} block their aggregates"
           runbook_url: docs/how-to/runbook.md#dead-letters
 
       # increase() misses the first value of a new series, so the second part covers those.
@@ -88,38 +89,54 @@ groups:
           runbook_url: docs/how-to/runbook.md#stalled-consumer
 
       - alert: SubscriberDeadLetters
-        expr: max by (job, group, subscriber) (pragmatic_ddd_subscriber_backlog{state="failed"}) > 0
+        expr: >-
+          max by (job, outbox, group, subscriber) (
+            pragmatic_ddd_outbox_subscriber_backlog{state="failed"}
+            or ignoring (outbox) pragmatic_ddd_subscriber_backlog{state="failed"}
+          ) > 0
         labels:
           severity: critical
         annotations:
-          summary: "{{ $value }} dead letter(s) of subscriber {{ $labels.subscriber }} of {{ $labels.job }} need a replay or skip"
+          summary: "{{ $value }} dead letter(s) of subscriber {{ $labels.subscriber }} of {{ $labels.job }}{{ with $labels.outbox }} (outbox {{ . }}){{ end }} need a replay or skip"
           runbook_url: docs/how-to/runbook.md#subscriber-dead-letters
 
       # With latest_only, each event replaces the failing one before it is dead-lettered or old.
       - alert: SubscriberKeepsFailing
-        expr: max by (job, group, subscriber) (pragmatic_ddd_subscriber_consecutive_failures) >= 10
+        expr: >-
+          max by (job, outbox, group, subscriber) (
+            pragmatic_ddd_outbox_subscriber_consecutive_failures
+            or ignoring (outbox) pragmatic_ddd_subscriber_consecutive_failures
+          ) >= 10
         for: 5m
         labels:
           severity: critical
         annotations:
-          summary: "Subscriber {{ $labels.subscriber }} of {{ $labels.job }} has failed {{ $value }} times in a row"
+          summary: "Subscriber {{ $labels.subscriber }} of {{ $labels.job }}{{ with $labels.outbox }} (outbox {{ . }}){{ end }} has failed {{ $value }} times in a row"
           runbook_url: docs/how-to/runbook.md#failing-subscriber
 
       - alert: SubscriberBacklogOld
-        expr: max by (job, group, subscriber) (pragmatic_ddd_subscriber_oldest_pending_age_seconds) > 300
+        expr: >-
+          max by (job, outbox, group, subscriber) (
+            pragmatic_ddd_outbox_subscriber_oldest_pending_age_seconds
+            or ignoring (outbox) pragmatic_ddd_subscriber_oldest_pending_age_seconds
+          ) > 300
         labels:
           severity: warning
         annotations:
-          summary: "An event has waited {{ $value | humanizeDuration }} for subscriber {{ $labels.subscriber }} of {{ $labels.job }}"
+          summary: "An event has waited {{ $value | humanizeDuration }} for subscriber {{ $labels.subscriber }} of {{ $labels.job }}{{ with $labels.outbox }} (outbox {{ . }}){{ end }}"
           runbook_url: docs/how-to/runbook.md#subscriber-backlog
 
       - alert: SubscriberPaused
-        expr: max by (job, group, subscriber) (pragmatic_ddd_subscriber_paused) > 0
+        expr: >-
+          max by (job, outbox, group, subscriber) (
+            pragmatic_ddd_outbox_subscriber_paused
+            or ignoring (outbox) pragmatic_ddd_subscriber_paused
+          ) > 0
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: "Subscriber {{ $labels.subscriber }} of {{ $labels.job }} is paused"
+          summary: "Subscriber {{ $labels.subscriber }} of {{ $labels.job }}{{ with $labels.outbox }} (outbox {{ . }}){{ end }} is paused"
           runbook_url: docs/how-to/runbook.md#paused-subscriber
 
       - alert: TimersOverdue
@@ -127,7 +144,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "A timer of {{ $labels.job }} is overdue by {{ $value | humanizeDuration }}"
+          summary: "A timer of {{ $labels.job }}{{ with $labels.outbox }} (outbox {{ . }}){{ end }} is overdue by {{ $value | humanizeDuration }}"
           runbook_url: docs/how-to/runbook.md#overdue-timers
 
       - alert: OutboxRelayStalled
@@ -136,7 +153,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "The relay on {{ $labels.instance }} has finished no round for {{ $value | humanizeDuration }}"
+          summary: "The relay on {{ $labels.instance }}{{ with $labels.outbox }} (outbox {{ . }}){{ end }} has finished no round for {{ $value | humanizeDuration }}"
           runbook_url: docs/how-to/runbook.md#stalled-or-absent-relay
 
       # An outbox had a relay within the last day and has none now, or there is no relay at all.
@@ -151,5 +168,5 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "No relay reports metrics{{ with $labels.job }} for {{ . }}{{ end }}"
+          summary: "No relay reports metrics{{ with $labels.job }} for {{ . }}{{ end }}{{ with $labels.outbox }} (outbox {{ . }}){{ end }}"
           runbook_url: docs/how-to/runbook.md#stalled-or-absent-relay

@@ -42,8 +42,8 @@ class PrometheusMetrics(IEventMetrics):
 
     Args:
         registry: Where to register the metrics. Ignored in multiprocess mode.
-        outbox: The ``outbox`` label of the gauges. Set it if one Prometheus job has
-            several outboxes.
+        outbox: The ``outbox`` label of the gauges. Set it if one process or one Prometheus job
+            has several outboxes, such as shards.
 
     Attributes:
         registry: The registry to serve. In multiprocess mode, it combines all processes.
@@ -143,7 +143,7 @@ class PrometheusMetrics(IEventMetrics):
 
     def subscriber_backlogs(self, group: str, backlogs: Sequence[SubscriberBacklog]) -> None:
         """Record the backlogs of all durable subscribers of a group."""
-        self._instruments.subscriber_gauges.record(group, backlogs, self._combined)
+        self._instruments.subscriber_gauges.record(self._outbox, group, backlogs, self._combined)
 
     def timer_fired(self, kind: TimerKind, event_type: str, lateness: dt.timedelta) -> None:
         """Count a fired timer, and record how late it was."""

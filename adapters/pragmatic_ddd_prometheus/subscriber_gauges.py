@@ -1,67 +1,102 @@
-"""The gauges of durable subscribers, whose series end when a subscriber is removed."""
+"""The gauges of durable subscribers, whose series end when a subscriber is removed.
+
+Each gauge exists with and without the label ``outbox``, under two names. Adding the label to the
+older name would break the queries that match its exact labels.
+"""
 
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from prometheus_client import CollectorRegistry, Gauge
 
 from pragmatic_ddd.ports.deliveries import SubscriberBacklog
 
+_NewGauge = Callable[[str, str, list[str]], Gauge]
+# By subscriber, in the order of ``_GaugeSet._series``.
+_Readings = Mapping[str, Sequence[float]]
+
+# The name, the meaning and the further labels of each gauge.
+_GAUGES: tuple[tuple[str, str, list[str]], ...] = (
+    (
+        "subscriber_backlog",
+        "Deliveries of a durable subscriber that are pending, retrying or failed.",
+        ["state"],
+    ),
+    (
+        "subscriber_oldest_pending_age_seconds",
+        "Age of the oldest pending or retrying delivery, less the subscriber's delay.",
+        [],
+    ),
+    ("subscriber_paused", "1 if an operator or an error has paused the subscriber.", []),
+    (
+        "subscriber_consecutive_failures",
+        "Failures in a row of a subscriber with latest_only, for one aggregate or for all.",
+        [],
+    ),
+)
+
 
 class SubscriberGauges:
-    """The latest measurement of each consumer group. Thread-safe."""
+    """The latest measurement of each consumer group in each outbox. Thread-safe."""
 
-    def __init__(self, gauge: Callable[[str, str, list[str]], Gauge]) -> None:
-        labels = ["group", "subscriber"]
-        self._backlog = gauge(
-            "subscriber_backlog",
-            "Deliveries of a durable subscriber that are pending, retrying or failed.",
-            [*labels, "state"],
+    def __init__(self, gauge: _NewGauge) -> None:
+        self._by_group = _GaugeSet(
+            [gauge(name, text, ["group", "subscriber", *labels]) for name, text, labels in _GAUGES]
         )
-        self._age = gauge(
-            "subscriber_oldest_pending_age_seconds",
-            "Age of the oldest pending or retrying delivery, less the subscriber's delay.",
-            labels,
+        self._by_outbox = _GaugeSet(
+            [
+                gauge(
+                    f"outbox_{name}",
+                    f"Like {name}, for each outbox.",
+                    ["outbox", "group", "subscriber", *labels],
+                )
+                for name, _, labels in _GAUGES
+            ]
         )
-        self._paused = gauge(
-            "subscriber_paused", "1 if an operator or an error has paused the subscriber.", labels
-        )
-        self._consecutive_failures = gauge(
-            "subscriber_consecutive_failures",
-            "Failures in a row of a subscriber with latest_only, for one aggregate or for all.",
-            labels,
-        )
-        self._reported: dict[str, set[str]] = {}
+        self._latest: dict[str, dict[str, _Readings]] = {}  # by group and outbox
         self._lock = threading.Lock()
 
     def record(
-        self, group: str, backlogs: Sequence[SubscriberBacklog], combined: CollectorRegistry | None
+        self,
+        outbox: str,
+        group: str,
+        backlogs: Sequence[SubscriberBacklog],
+        combined: CollectorRegistry | None,
     ) -> None:
         """Replace a group's series. In multiprocess mode, ``combined`` reads all processes."""
-        names = {backlog.name for backlog in backlogs}
+        readings = {backlog.name: _values_of(backlog) for backlog in backlogs}
         with self._lock:
-            if combined is not None and group not in self._reported:
-                self._reported[group] = _subscribers_in(combined, group)
-            for name in self._reported.get(group, set()) - names:
-                for gauge, labels in self._series(group, name):
-                    if combined is None:
-                        gauge.remove(*labels)
-                    else:  # prometheus-client cannot remove a series from its files
-                        gauge.labels(*labels).set(0)
-            self._reported[group] = names
-            for backlog in backlogs:
-                values = (
-                    backlog.pending - backlog.retrying,
-                    backlog.retrying,
-                    backlog.failed,
-                    backlog.oldest_pending_age.total_seconds(),
-                    backlog.paused,
-                    backlog.consecutive_failures,
-                )
-                for (gauge, labels), value in zip(
-                    self._series(group, backlog.name), values, strict=True
-                ):
-                    gauge.labels(*labels).set(value)
+            # Shards and tenants without a broker share their group.
+            outboxes = self._latest.setdefault(group, {})
+            outboxes[outbox] = readings
+            self._by_outbox.replace({"outbox": outbox, "group": group}, readings, combined)
+            self._by_group.replace({"group": group}, _highest(list(outboxes.values())), combined)
+
+
+class _GaugeSet:
+    """The gauges of ``_GAUGES``. A *scope* has the labels that precede ``subscriber``."""
+
+    def __init__(self, gauges: Sequence[Gauge]) -> None:
+        self._backlog, self._age, self._paused, self._consecutive_failures = gauges
+        self._reported: dict[tuple[str, ...], set[str]] = {}
+
+    def replace(
+        self, scope: Mapping[str, str], readings: _Readings, combined: CollectorRegistry | None
+    ) -> None:
+        """Set the series of these subscribers, and end those of the scope's others."""
+        key = tuple(scope.values())
+        if combined is not None and key not in self._reported:
+            self._reported[key] = self._subscribers_in(combined, scope)
+        for name in self._reported.get(key, set()) - readings.keys():
+            for gauge, labels in self._series(*key, name):
+                if combined is None:
+                    gauge.remove(*labels)
+                else:  # prometheus-client cannot remove a series from its files
+                    gauge.labels(*labels).set(0)
+        self._reported[key] = set(readings)
+        for name, values in readings.items():
+            for (gauge, labels), value in zip(self._series(*key, name), values, strict=True):
+                gauge.labels(*labels).set(value)
 
     def _series(self, *labels: str) -> list[tuple[Gauge, tuple[str, ...]]]:
         return [
@@ -71,13 +106,33 @@ class SubscriberGauges:
             (self._consecutive_failures, labels),
         ]
 
+    def _subscribers_in(self, registry: CollectorRegistry, scope: Mapping[str, str]) -> set[str]:
+        """Return the subscribers that any process has reported, including one that has exited."""
+        (paused,) = self._paused.describe()
+        return {
+            sample.labels["subscriber"]
+            for family in registry.collect()
+            if family.name == paused.name
+            for sample in family.samples
+            if scope.items() <= sample.labels.items()
+        }
 
-def _subscribers_in(registry: CollectorRegistry, group: str) -> set[str]:
-    """Return the subscribers that any process has reported, including one that has exited."""
-    return {
-        sample.labels["subscriber"]
-        for family in registry.collect()
-        if family.name == "pragmatic_ddd_subscriber_paused"
-        for sample in family.samples
-        if sample.labels["group"] == group
-    }
+
+def _values_of(backlog: SubscriberBacklog) -> Sequence[float]:
+    return (
+        backlog.pending - backlog.retrying,
+        backlog.retrying,
+        backlog.failed,
+        backlog.oldest_pending_age.total_seconds(),
+        backlog.paused,
+        backlog.consecutive_failures,
+    )
+
+
+def _highest(outboxes: Sequence[_Readings]) -> _Readings:
+    """Return the maximum of each series, so that a healthy outbox cannot hide another."""
+    highest: dict[str, Sequence[float]] = {}
+    for readings in outboxes:
+        for name, values in readings.items():
+            highest[name] = list(map(max, values, highest.get(name, values)))
+    return highest

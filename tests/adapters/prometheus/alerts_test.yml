@@ -20,7 +20,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: shop, outbox: default, severity: warning}
             exp_annotations:
-              summary: 1001 events are waiting in the outbox of shop
+              summary: 1001 events are waiting in the outbox of shop (outbox default)
               runbook_url: docs/how-to/runbook.md#backlog
       - {alertname: OutboxDeadLetters, eval_time: 0m}
       - alertname: OutboxDeadLetters
@@ -28,7 +28,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: shop, outbox: default, severity: critical}
             exp_annotations:
-              summary: 2 FAILED event(s) of shop block their aggregates
+              summary: 2 FAILED event(s) of shop (outbox default) block their aggregates
               runbook_url: docs/how-to/runbook.md#dead-letters
 
   - name: the oldest event passes five minutes
@@ -43,7 +43,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: shop, outbox: default, severity: warning}
             exp_annotations:
-              summary: An event of shop has been unsent for 6m 0s
+              summary: An event of shop (outbox default) has been unsent for 6m 0s
               runbook_url: docs/how-to/runbook.md#backlog
 
   - name: a stopped connector alerts after five minutes; one that commits once a minute does not
@@ -62,7 +62,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: shop, outbox: default, severity: critical}
             exp_annotations:
-              summary: An event of shop has been unconfirmed for 6m 0s
+              summary: An event of shop (outbox default) has been unconfirmed for 6m 0s
               runbook_url: docs/how-to/runbook.md#connector-lag
 
   - name: a skipped event alerts for 15 minutes
@@ -138,7 +138,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: shop, instance: a, outbox: default, severity: critical}
             exp_annotations:
-              summary: The relay on a has finished no round for 4m 0s
+              summary: The relay on a (outbox default) has finished no round for 4m 0s
               runbook_url: docs/how-to/runbook.md#stalled-or-absent-relay
       - {alertname: OutboxRelayAbsent, eval_time: 8m}
       - alertname: OutboxRelayAbsent
@@ -146,7 +146,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: mail, outbox: default, severity: critical}
             exp_annotations:
-              summary: No relay reports metrics for mail
+              summary: No relay reports metrics for mail (outbox default)
               runbook_url: docs/how-to/runbook.md#stalled-or-absent-relay
 
   - name: one consumer keeps retrying, and another recovers after half a minute
@@ -186,6 +186,63 @@ tests:
               summary: 2 dead letter(s) of subscriber ship of shop need a replay or skip
               runbook_url: docs/how-to/runbook.md#subscriber-dead-letters
       - {alertname: SubscriberDeadLetters, eval_time: 31m}
+
+  - name: each subscriber alert fires once, and names the one of two shards that has the problem
+    interval: 1m
+    input_series:
+      - series: pragmatic_ddd_outbox_subscriber_backlog{job="shop", instance="a", outbox="eu", group="store", subscriber="ship", state="failed"}
+        values: 2x6
+      - series: pragmatic_ddd_outbox_subscriber_backlog{job="shop", instance="a", outbox="us", group="store", subscriber="ship", state="failed"}
+        values: 0x6
+      - series: pragmatic_ddd_subscriber_backlog{job="shop", instance="a", group="store", subscriber="ship", state="failed"}
+        values: 2x6
+      - series: pragmatic_ddd_outbox_subscriber_consecutive_failures{job="shop", instance="a", outbox="eu", group="store", subscriber="ship"}
+        values: 20x6
+      - series: pragmatic_ddd_outbox_subscriber_consecutive_failures{job="shop", instance="a", outbox="us", group="store", subscriber="ship"}
+        values: 0x6
+      - series: pragmatic_ddd_subscriber_consecutive_failures{job="shop", instance="a", group="store", subscriber="ship"}
+        values: 20x6
+      - series: pragmatic_ddd_outbox_subscriber_oldest_pending_age_seconds{job="shop", instance="a", outbox="eu", group="store", subscriber="ship"}
+        values: 360x6
+      - series: pragmatic_ddd_outbox_subscriber_oldest_pending_age_seconds{job="shop", instance="a", outbox="us", group="store", subscriber="ship"}
+        values: 0x6
+      - series: pragmatic_ddd_subscriber_oldest_pending_age_seconds{job="shop", instance="a", group="store", subscriber="ship"}
+        values: 360x6
+      - series: pragmatic_ddd_outbox_subscriber_paused{job="shop", instance="a", outbox="eu", group="store", subscriber="ship"}
+        values: 1x6
+      - series: pragmatic_ddd_outbox_subscriber_paused{job="shop", instance="a", outbox="us", group="store", subscriber="ship"}
+        values: 0x6
+      - series: pragmatic_ddd_subscriber_paused{job="shop", instance="a", group="store", subscriber="ship"}
+        values: 1x6
+    alert_rule_test:
+      - alertname: SubscriberDeadLetters
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {job: shop, outbox: eu, group: store, subscriber: ship, severity: critical}
+            exp_annotations:
+              summary: 2 dead letter(s) of subscriber ship of shop (outbox eu) need a replay or skip
+              runbook_url: docs/how-to/runbook.md#subscriber-dead-letters
+      - alertname: SubscriberKeepsFailing
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {job: shop, outbox: eu, group: store, subscriber: ship, severity: critical}
+            exp_annotations:
+              summary: Subscriber ship of shop (outbox eu) has failed 20 times in a row
+              runbook_url: docs/how-to/runbook.md#failing-subscriber
+      - alertname: SubscriberBacklogOld
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {job: shop, outbox: eu, group: store, subscriber: ship, severity: warning}
+            exp_annotations:
+              summary: An event has waited 6m 0s for subscriber ship of shop (outbox eu)
+              runbook_url: docs/how-to/runbook.md#subscriber-backlog
+      - alertname: SubscriberPaused
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {job: shop, outbox: eu, group: store, subscriber: ship, severity: warning}
+            exp_annotations:
+              summary: Subscriber ship of shop (outbox eu) is paused
+              runbook_url: docs/how-to/runbook.md#paused-subscriber
 
   - name: one subscriber fails until it is fixed, one recovers soon, and one stays below the threshold
     interval: 1m
@@ -259,7 +316,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: shop, outbox: default, severity: warning}
             exp_annotations:
-              summary: A timer of shop is overdue by 6m 0s
+              summary: A timer of shop (outbox default) is overdue by 6m 0s
               runbook_url: docs/how-to/runbook.md#overdue-timers
       - {alertname: TimersOverdue, eval_time: 8m}
 

@@ -207,6 +207,41 @@ def test_the_gauges_of_a_removed_subscriber_disappear(metrics):
     assert samples(text, "subscriber_paused") == [1, 1]
 
 
+def report_shard(registry, outbox, **failed_by_subscriber):
+    state = {"group": "shop", "pending": 0, "retrying": 0, "oldest_pending_age": _MINUTE}
+    backlogs = [
+        SubscriberBacklog(name=name, failed=failed, paused=failed > 0, **state)
+        for name, failed in failed_by_subscriber.items()
+    ]
+    PrometheusMetrics(registry, outbox=outbox).subscriber_backlogs("shop", backlogs)
+
+
+def test_a_healthy_shard_does_not_hide_the_dead_letters_of_another(metrics):
+    report_shard(metrics.registry, "eu", mail=2)
+    report_shard(metrics.registry, "us", mail=0)
+
+    value = metrics.registry.get_sample_value
+    labels = {"group": "shop", "subscriber": "mail"}
+    assert value("pragmatic_ddd_subscriber_backlog", labels | {"state": "failed"}) == 2
+    assert value("pragmatic_ddd_subscriber_paused", labels) == 1
+    assert total(metrics, "outbox_subscriber_backlog", outbox="eu", state="failed") == 2
+    assert value("pragmatic_ddd_outbox_subscriber_paused", labels | {"outbox": "us"}) == 0
+
+    report_shard(metrics.registry, "eu", mail=0)
+
+    assert value("pragmatic_ddd_subscriber_paused", labels) == 0
+
+
+def test_a_subscriber_that_one_shard_removes_keeps_the_gauges_of_the_other(metrics):
+    report_shard(metrics.registry, "eu", mail=2)
+    report_shard(metrics.registry, "us", mail=5)
+    report_shard(metrics.registry, "us")
+
+    text = metrics.exposition()[0].decode()
+    assert samples(text, "subscriber_backlog", state="failed") == [2]
+    assert samples(text, "outbox_subscriber_backlog", state="failed") == [2]
+
+
 @needs_fork
 @pytest.mark.extended
 def test_multiprocess_mode_resets_a_removed_subscriber_of_an_exited_process(tmp_path):
@@ -217,6 +252,9 @@ def test_multiprocess_mode_resets_a_removed_subscriber_of_an_exited_process(tmp_
     assert done.stderr == ""
     assert sorted(samples(done.stdout, "subscriber_backlog", state="failed")) == [0, 5]
     assert samples(done.stdout, "subscriber_paused", subscriber="removed") == [0]
+    removed = {"name": "outbox_subscriber_paused", "subscriber": "removed"}
+    assert samples(done.stdout, outbox="default", **removed) == [0]
+    assert samples(done.stdout, outbox="other", **removed) == [1]
 
 
 @needs_fork

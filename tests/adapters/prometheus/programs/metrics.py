@@ -11,9 +11,13 @@ from pragmatic_ddd_prometheus import PrometheusMetrics
 
 
 def remove_a_subscriber():
-    metrics = PrometheusMetrics()
     state = {"group": "shop", "pending": 0, "retrying": 0, "oldest_pending_age": dt.timedelta()}
-    for failed, names in [(9, ["kept", "removed"]), (5, ["kept"])]:
+    for outbox, failed, names in [
+        ("other", 7, ["removed"]),
+        ("default", 9, ["kept", "removed"]),
+        ("default", 5, ["kept"]),
+    ]:
+        metrics = PrometheusMetrics(outbox=outbox)
         if os.fork() == 0:
             state.update(failed=failed, paused=True)
             backlogs = [SubscriberBacklog(name=name, **state) for name in names]
