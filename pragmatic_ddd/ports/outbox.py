@@ -323,7 +323,10 @@ class IListeningStore(Protocol):
 
     @abstractmethod
     def listening(self, wake: Callable[[], None]) -> AbstractContextManager[object]:
-        """Return a context, which a running relay enters. Calling ``wake`` makes it poll."""
+        """Return a context, which a running relay enters. Calling ``wake`` makes it poll.
+
+        If such polls keep finding nothing, the relay postpones the next by up to 150 ms.
+        """
 
 
 class IModalStore(Protocol):

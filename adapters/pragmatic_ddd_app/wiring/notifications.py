@@ -52,7 +52,7 @@ def notifying(
         stack.enter_context(notifier.enabled())
         if scheduler is not None:
             scheduler.wake_other_workers = notifier.request_for
-            notifier.wake_subscribers = scheduler.wake
+            notifier.wake_subscribers = scheduler.wake_after_backoff
             if scheduler.has_subscribers and "relay" not in roles:
                 # Optional even with outbox.notify, which lets such a process use a pooler.
                 stack.enter_context(

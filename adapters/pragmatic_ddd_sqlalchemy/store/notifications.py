@@ -11,6 +11,8 @@ be lost, which only leaves its rows to the next poll.
 
 The payload ``deliveries <sender> <subscriber>`` is for that durable subscriber, in all processes
 but the sender. Any other payload is for the relays. A relay of 0.5.0 polls after every payload.
+Both kinds reach every worker, so one that keeps finding nothing postpones them; see
+``NotificationBackoff``.
 
 Another program can wake the relays with::
 

@@ -6,6 +6,7 @@
     a claim that has left due deliveries behind    at once
     any other claim                                with its next delivery, or at the next poll
     a wake-up                                      at once
+    another worker's notification                  at once, or after a backoff if they bring no work
     the release of a probe or an unfinished queue  at once
     the release of a dependency's queue            at once
 
@@ -16,13 +17,13 @@ import datetime as dt
 import math
 from collections.abc import Callable, Collection, Sequence
 
-from pragmatic_ddd.application.background.polling import PollInterval
+from pragmatic_ddd.application.background.polling import NotificationBackoff, PollInterval
 from pragmatic_ddd.application.durable.subscribers import DurableSubscriber
 from pragmatic_ddd.ports.deliveries import ClaimedQueue
 
 
 class ClaimTimetable:
-    """Any thread may read it and call ``wake``. Only the scheduler's thread plans and records."""
+    """Any thread may read, wake and notify it. Only the scheduler's thread plans and records."""
 
     def __init__(
         self, subscribers: Sequence[DurableSubscriber], poll_interval: dt.timedelta
@@ -37,6 +38,8 @@ class ClaimTimetable:
         self._planned_at = {subscriber.name: 0.0 for subscriber in subscribers}
         # Kept apart, so that the result of a running claim cannot overwrite a wake-up.
         self._woken_at: dict[str, float] = {}
+        self._notified_at: dict[str, float] = {}
+        self._backoffs = {subscriber.name: NotificationBackoff() for subscriber in subscribers}
         self._poll_at = 0.0
         self._poll_interval = PollInterval(poll_interval)
 
@@ -54,18 +57,32 @@ class ClaimTimetable:
 
     def due_at(self, subscriber: str) -> float:
         """Like ``planned_at``, but including the wake-ups since the last ``plan``."""
-        return min(self._woken_at.get(subscriber, math.inf), self._planned_at[subscriber])
+        return min(
+            self._woken_at.get(subscriber, math.inf),
+            max(self._notified_at.get(subscriber, math.inf), self._backoffs[subscriber].ends_at),
+            self._planned_at[subscriber],
+        )
 
     def wake(self, subscribers: Collection[str], now: float) -> None:
         """Make their claims due."""
         for name in subscribers:
             self._woken_at.setdefault(name, now)
 
+    def notify(self, subscribers: Collection[str], now: float) -> None:
+        """Make their claims due when their backoffs end."""
+        for name in subscribers:
+            self._notified_at.setdefault(name, now)
+
     def plan(self, throttled_until: Callable[[str], float]) -> None:
         """Apply the wake-ups and the rate limits, before a round of claims."""
         while self._woken_at:
             name, woken_at = self._woken_at.popitem()
             self._planned_at[name] = min(self._planned_at[name], woken_at)
+        while self._notified_at:
+            name, notified_at = self._notified_at.popitem()
+            backoff = self._backoffs[name]
+            backoff.record_notification()
+            self._planned_at[name] = min(self._planned_at[name], max(notified_at, backoff.ends_at))
         for name, planned_at in self._planned_at.items():
             self._planned_at[name] = max(planned_at, throttled_until(name))
 
@@ -76,8 +93,11 @@ class ClaimTimetable:
         if self._poll_at <= started_at:
             self._poll_at = now + self._poll_interval.current().total_seconds()
 
-    def record_claim(self, subscriber: str, wait_seconds: float, now: float) -> None:
+    def record_claim(
+        self, subscriber: str, wait_seconds: float, now: float, *, has_found_work: bool
+    ) -> None:
         """After ``record_round``, note how long it is until a subscriber's next delivery is due."""
+        self._backoffs[subscriber].record_attempt(has_found_work=has_found_work)
         if wait_seconds > 0:
             self._planned_at[subscriber] = min(now + wait_seconds, self._poll_at)
         else:

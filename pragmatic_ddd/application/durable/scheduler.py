@@ -140,11 +140,11 @@ class DeliveryScheduler:
 
     def wake(self, subscribers: Collection[str]) -> None:
         """Claim for these subscribers without waiting for the next poll. Never blocks."""
-        self.activity = object()
-        if names := self._buffers.keys() & subscribers:
-            self._deferrable = WeakSet()  # the new events may be in those queues
-            self._timetable.wake(names, time.monotonic())
-            self._wake_up.notify()
+        self._wake(subscribers, self._timetable.wake)
+
+    def wake_after_backoff(self, subscribers: Collection[str]) -> None:
+        """Like ``wake``, for a notification, which the other workers have received too."""
+        self._wake(subscribers, self._timetable.notify)
 
     def submit(self, events: Sequence[ReceivedEvent]) -> Collection[str]:
         """Store events, and pass them to the workers without a separate claim. Thread-safe.
@@ -254,6 +254,15 @@ class DeliveryScheduler:
     @property
     def _is_stopping(self) -> bool:
         return self._shutdown.state is State.STOPPING
+
+    def _wake(
+        self, subscribers: Collection[str], make_due: Callable[[Collection[str], float], None]
+    ) -> None:
+        self.activity = object()
+        if names := self._buffers.keys() & subscribers:
+            self._deferrable = WeakSet()  # the new events may be in those queues
+            make_due(names, time.monotonic())
+            self._wake_up.notify()
 
     def _may_start_calls(self, buffer: ClaimBuffer) -> bool:
         is_blocked = buffer.subscriber.uses_loop and self.loop_watch.is_blocked
@@ -439,7 +448,7 @@ class DeliveryScheduler:
         for request, claim in zip(requests, claims, strict=True):
             name = request.subscriber
             wait = math.inf if claim.next_in is None else claim.next_in.total_seconds()
-            self._timetable.record_claim(name, wait, now)
+            self._timetable.record_claim(name, wait, now, has_found_work=bool(claim.queues))
             self._record_backlog(name, has_more=wait <= 0)
             self.paused[name] = claim.is_paused
             if claim.is_paused:

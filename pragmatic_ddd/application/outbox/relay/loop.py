@@ -16,7 +16,7 @@ from typing import Self
 
 import attrs
 
-from pragmatic_ddd.application.background.polling import PollInterval
+from pragmatic_ddd.application.background.polling import NotificationBackoff, PollInterval
 from pragmatic_ddd.application.background.process import call_at_exit, reset_in_child
 from pragmatic_ddd.application.background.threads import (
     JoinableThread,
@@ -102,7 +102,11 @@ class OutboxRelay:
     _maintenance: OutboxMaintenance = attrs.field(init=False)
     _pace: "RelayPace" = attrs.field(init=False)
     _claim_backoff: "EmptyClaimBackoff" = attrs.field(init=False, repr=False)
+    _notification_backoff: NotificationBackoff = attrs.field(
+        factory=NotificationBackoff, init=False, repr=False
+    )
     _wake_up: WakeUp = attrs.field(init=False)
+    _is_woken_directly: bool = attrs.field(default=False, init=False, repr=False)
     _stopping: bool = attrs.field(default=False, init=False)
     _has_outlasted_shutdown: bool = attrs.field(default=False, init=False)
     # Reentrant: a signal handler may call shutdown() in the thread that runs the relay.
@@ -187,6 +191,7 @@ class OutboxRelay:
         errors = RelayErrors(poll_interval=self.config.poll_interval, metrics=self.metrics)
         while not self._stopping:
             self._wake_up.clear()
+            self._is_woken_directly = False
             self._heartbeat.expect_round_in(0.0)
             progress.begin_round()
             try:
@@ -293,6 +298,7 @@ class OutboxRelay:
         While its claims are slow and empty, the relay first waits for as long as one of them takes.
         """
         self._expects_rows = True
+        self._is_woken_directly = True
         self._wake_up.notify()
 
     def stop(self) -> None:
@@ -378,6 +384,12 @@ class OutboxRelay:
     def _must_stop_sending(self) -> bool:
         return self._stopping or (self._gate is not None and self._gate.refusal is not None)
 
+    def _wake_after_backoff(self) -> None:
+        """Like ``wake``, for a notification, which the other relays have received too."""
+        self._expects_rows = True
+        self._notification_backoff.record_notification()
+        self._wake_up.notify()
+
     def _run_while_listening(self) -> None:
         _logger.info(
             "outbox relay started: batch size %d, poll interval %s",
@@ -385,7 +397,8 @@ class OutboxRelay:
             self.config.poll_interval,
         )
         store = self.store
-        with store.listening(self.wake) if offers(store, IListeningStore) else nullcontext():
+        wake = self._wake_after_backoff
+        with store.listening(wake) if offers(store, IListeningStore) else nullcontext():
             try:
                 self._run_rounds()
             finally:  # also after Ctrl-C
@@ -441,6 +454,7 @@ class OutboxRelay:
         count = len(copied.event_types)
         if count:
             self._pace.poll_interval.record_work()
+            self._notification_backoff.record_attempt(has_found_work=True)
         if copied.needs_claim:
             return None
         self._maintain(RelayRound(claimed=count, sent=count, full=copied.is_full))
@@ -456,6 +470,7 @@ class OutboxRelay:
         return self._pace.delay_after(summary)
 
     def _maintain(self, summary: RelayRound) -> None:
+        self._notification_backoff.record_attempt(has_found_work=summary.claimed > 0)
         report_round(self.metrics)
         self._maintenance.step(round_was_full=summary.full, claimed=summary.claimed)
 
@@ -463,7 +478,8 @@ class OutboxRelay:
         end = time.monotonic() + delay.total_seconds()
         while not self._stopping and (left := end - time.monotonic()) > 0.0:
             if self._wake_up.sleep(left) and may_be_woken:
-                end = min(end, self._claim_backoff.ends_at)
+                woken_for = 0.0 if self._is_woken_directly else self._notification_backoff.ends_at
+                end = min(end, max(woken_for, self._claim_backoff.ends_at))
 
 
 @attrs.frozen(kw_only=True, eq=False)

@@ -9,6 +9,7 @@ import datetime as dt
 import logging
 import secrets
 import threading
+import time
 
 import psycopg
 import pytest
@@ -24,6 +25,7 @@ from pragmatic_ddd_sqlalchemy.backends.postgresql.notifications import (
     PostgreSqlNotifications,
     channel_of,
 )
+from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.store import listener, notifications
 from tests.services.disposable import disposable
 from tests.support.durable.service import (
@@ -183,6 +185,49 @@ def test_a_busy_worker_wakes_an_idle_one(new_engine, received, monkeypatch, sett
         eventually(lambda: handled == ["b1"])
 
 
+@pytest.mark.parametrize(
+    ("payload", "owner", "method"),
+    [("", Copier, "copy"), ("deliveries other pdf für A4", SqlAlchemyDeliveryStore, "claim")],
+    ids=["commit", "offer"],
+)
+def test_a_worker_that_finds_nothing_backs_off_and_loses_no_notification(
+    database, new_engine, received, monkeypatch, *, payload, owner, method
+):
+    attempts = []
+    attempt = getattr(owner, method)
+
+    def count_attempt(*arguments):
+        attempts.append(None)
+        return attempt(*arguments)
+
+    handled = []
+    worker = a_service(new_engine(), handled.append, roles=WORKER)
+    # It sends the same kind of notification for a real event.
+    other = a_service(new_engine(), roles="write") if owner is Copier else a_service(new_engine())
+    notify = sa.select(
+        sa.func.pg_notify(sa.text("'outbox_' || 'outbox_message'::regclass::oid"), payload)
+    )
+    with worker, contextlib.ExitStack() as stack:
+        stack.callback(other.shutdown)
+        other.start(subscribers=None if owner is Copier else "mail")
+        connection = stack.enter_context(database.connect())
+        await_probe(received)
+        monkeypatch.setattr(owner, method, count_attempt)
+        started = time.monotonic()
+        while len(attempts) < 20:
+            assert time.monotonic() - started < PATIENCE.total_seconds()
+            connection.execute(notify)
+            connection.commit()
+            time.sleep(0.005)
+        seconds = time.monotonic() - started
+
+        publish(other, "a1")  # its one notification arrives during the backoff
+
+        eventually(lambda: handled == ["a1"])
+
+    assert seconds > 0.75  # from the fifth attempt on, each is followed by at least 50 ms
+
+
 def test_a_worker_without_a_relay_listens_for_its_subscribers(new_engine, received):
     handled = []
     worker = a_service(new_engine(), handled.append)
@@ -204,14 +249,14 @@ def test_a_worker_offers_only_what_it_cannot_start_and_ignores_its_own_offers(
     database, new_engine, received, monkeypatch
 ):
     woken = []
-    wake = DeliveryScheduler.wake
+    wake = DeliveryScheduler.wake_after_backoff
 
     def record_wake(scheduler, names):
         if threading.current_thread().name == "outbox-listener":
             woken.append(names)
         wake(scheduler, names)
 
-    monkeypatch.setattr(DeliveryScheduler, "wake", record_wake)
+    monkeypatch.setattr(DeliveryScheduler, "wake_after_backoff", record_wake)
     app = a_service(new_engine())
     app.start(except_subscribers="mail")
     try:
