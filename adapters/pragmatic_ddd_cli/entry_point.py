@@ -34,6 +34,8 @@ def run_script() -> int:
     The imported objects live until the exit, so the garbage collector need not scan them. The
     application is imported later, so its objects are not frozen.
     """
+    if sys.argv[1:] == ["--version"] and _print_version():
+        return 0
     if os.getpid() == 1:
         _exit_on_sigterm()
     if not gc.isenabled() or _missing_packages():
@@ -53,6 +55,17 @@ def run_script() -> int:
             # Frozen registries refer to the application's classes, and through them to its
             # modules' variables. The exit would therefore not close the application's files.
             gc.unfreeze()
+
+
+def _print_version() -> bool:
+    """Print the version without importing the commands, and return whether it is known."""
+    from importlib import metadata
+
+    try:
+        sys.stdout.write(f"pragmatic-ddd {metadata.version('pragmatic-ddd')}\n")
+    except metadata.PackageNotFoundError:
+        return False
+    return True
 
 
 def _exit_on_sigterm() -> None:

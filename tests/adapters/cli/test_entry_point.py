@@ -40,6 +40,23 @@ def test_a_command_without_an_application_exits_with_its_imports_frozen():
 
 
 @pytest.mark.extended
+def test_the_version_is_printed_without_importing_the_commands(capsys):
+    done = subprocess.run(
+        [sys.executable, "-X", "importtime", "-m", "pragmatic_ddd_cli", "--version"],
+        env={**os.environ, "PYTHONPATH": SOURCE_FOLDERS},
+        capture_output=True,
+        text=True,
+        timeout=120,
+        check=True,
+    )
+
+    assert main(["--version"]) == 0
+    assert done.stdout == capsys.readouterr().out
+    assert "pragmatic_ddd_cli.entry_point" in done.stderr
+    assert "sqlalchemy" not in done.stderr
+
+
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("command", "handler_text"),
     [(["run"], " handled"), (["run", "--once"], " handled"), (["status"], "")],
