@@ -8,6 +8,7 @@ turns, and report CPU time. The application is not started, so its polls are not
 
 import contextlib
 import functools
+import gc
 import multiprocessing
 import platform
 import tempfile
@@ -26,6 +27,7 @@ ROUNDS = 10
 SECONDS_PER_ROUND = 0.15
 WITHOUT = "without"
 WITH = "with"
+FROZEN = "frozen"  # with an application, and gc.freeze() after its creation
 
 Workload = Callable[[sa.Engine], None]
 
@@ -61,7 +63,7 @@ WORKLOADS: dict[str, Workload] = {
 @functools.cache
 def _engine(folder: Path, variant: str) -> sa.Engine:
     engine = sa.create_engine(f"sqlite:///{folder / variant}.db")
-    if variant == WITH:
+    if variant != WITHOUT:
         # Not at the top: the import itself adds listeners.
         from pragmatic_ddd_app import Application, DomainEvent
 
@@ -71,10 +73,12 @@ def _engine(folder: Path, variant: str) -> sa.Engine:
         _applications.append(
             Application.service("bench", engine, metadata=Base.metadata, events=[NoteAdded])
         )
+    if variant == FROZEN:
+        gc.freeze()
     Base.metadata.create_all(engine)
     with orm.Session(engine) as session, session.begin():
         session.execute(sa.insert(Note), [{"text": f"note {number}"} for number in range(ROWS)])
-        assert hasattr(session, "outbox_work") == (variant == WITH)
+        assert hasattr(session, "outbox_work") == (variant != WITHOUT)
     return engine
 
 
@@ -95,7 +99,7 @@ def measure(folder: Path) -> dict[str, Measured]:
     with contextlib.ExitStack() as stack:
         processes = {
             variant: stack.enter_context(ProcessPoolExecutor(1, mp_context=context))
-            for variant in (WITHOUT, WITH)
+            for variant in (WITHOUT, WITH, FROZEN)
         }
 
         def run(workload: Workload, variant: str) -> float:
@@ -116,15 +120,18 @@ def main() -> None:
         results = measure(Path(folder))
     versions = f"Python {platform.python_version()}, SQLAlchemy {sa.__version__}"
     print(f"CPU time on SQLite, median of {ROUNDS} paired rounds ({versions})\n")
-    print("| Workload | Without an `Application` | With one | Ratio (range) |")
-    print("|---|---|---|---|")
+    print(
+        "| Workload | Without an `Application` | With one | Ratio (range) "
+        "| With one and `gc.freeze()` | Ratio (range) |"
+    )
+    print("|---|---|---|---|---|---|")
     for name, measured in results.items():
-        ratio = measured.ratio(WITH, to=WITHOUT)
-        print(
-            f"| {name} | {measured.median(WITHOUT) * 1000:.2f} ms "
-            f"| {measured.median(WITH) * 1000:.2f} ms "
-            f"| {ratio.median:.2f} ({ratio.least:.2f} to {ratio.most:.2f}) |"
-        )
+        cells = [name, f"{measured.median(WITHOUT) * 1000:.2f} ms"]
+        for variant in (WITH, FROZEN):
+            ratio = measured.ratio(variant, to=WITHOUT)
+            cells.append(f"{measured.median(variant) * 1000:.2f} ms")
+            cells.append(f"{ratio.median:.2f} ({ratio.least:.2f} to {ratio.most:.2f})")
+        print(f"| {' | '.join(cells)} |")
 
 
 if __name__ == "__main__":

@@ -34,6 +34,7 @@ _BATCHES = "batches"
 _MAIN = "postgresql"
 _DELAYED = "delay_1ms"
 _JOBS = "jobs"
+_MARIADB_ROCKETMQ = "mariadb_rocketmq"
 _PEERS = {"procrastinate": Procrastinate, "pgqueuer": PgQueuer}
 if HAS_OBAN:
     _PEERS["oban"] = Oban
@@ -49,15 +50,17 @@ VARIANTS = {
     "asyncpg": Variant(contenders={_OURS: AsyncDurable}),
     "rocketmq": Variant(contenders={_OURS: Durable}, has_rocketmq=True),
     "mariadb": Variant(contenders={_OURS: Durable, "floor": Floor}, database="mariadb"),
-    "mysql": Variant(contenders={_OURS: Durable, "floor": Floor}, database="mysql"),
-    "worker": Variant(contenders={_OURS: Durable, **_PEERS}, has_separate_worker=True),
-    "worker_mariadb": Variant(
-        contenders={_OURS: Durable}, database="mariadb", has_separate_worker=True
+    _MARIADB_ROCKETMQ: Variant(
+        contenders={_OURS: Durable, "floor": Floor}, database="mariadb", has_rocketmq=True
     ),
+    "mysql": Variant(contenders={_OURS: Durable, "floor": Floor}, database="mysql"),
+    "worker": Variant(contenders={_OURS: Durable, **_PEERS}, separate_workers=1),
+    "worker_mariadb": Variant(contenders={_OURS: Durable}, database="mariadb", separate_workers=1),
     _DELAYED: Variant(contenders=_ALL, delay_seconds=0.001),
 }
 CONTENDERS = tuple(_ALL)
-_WITH_SEVERAL_ROUNDS = (_MAIN, _JOBS, _DELAYED)  # their ratios have targets, or are published
+# Their ratios have targets, or are published.
+_WITH_SEVERAL_ROUNDS = (_MAIN, _JOBS, _DELAYED, _MARIADB_ROCKETMQ)
 # A peer that such a variant lacks would run exactly as it does in the main variant.
 _COMPARED_WITH_MAIN = (_JOBS, "asyncpg", "rocketmq")
 _RATIOS = {
@@ -129,7 +132,7 @@ def _measure(
     else:
         load = Load(backlog=1_000, trickle=70, steady=200)
     # Evenly spaced events could fall into step with the polls of a separate worker.
-    load = attrs.evolve(load, has_random_arrivals=variant.has_separate_worker)
+    load = attrs.evolve(load, has_random_arrivals=variant.separate_workers > 0)
     timed_passes = {
         contender: functools.partial(run_one, contender, load, counted=False)
         for contender in contenders
@@ -151,7 +154,7 @@ def _idle_statements(variant: Variant, run_one: _RunPass, *, quick: bool) -> flo
         backlog=2,
         subscribers=30,
         # A separate worker polls more often for five seconds after an event.
-        quiet_seconds=5 if variant.has_separate_worker else 1.5,
+        quiet_seconds=5 if variant.separate_workers else 1.5,
         idle_seconds=3 if quick else 10,
     )
     return run_one(_OURS, load, counted=True)["idle.statements"]

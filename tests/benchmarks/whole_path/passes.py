@@ -1,4 +1,4 @@
-"""One pass: a service in one or two new processes, on a new database.
+"""One pass: a service in new processes, on a new database.
 
 The proxy and the server's counters stay in the calling process, so they cost the service no CPU.
 """
@@ -28,7 +28,12 @@ _WEB_ROLES = "write"
 _WORKER_ROLES = "relay,consume"  # those of "pragmatic-ddd run"
 _READ_COUNTERS = "read counters"
 # This saves seconds of imports in every pass.
-_PRELOADED = [f"{__package__}.comparison", "tests.benchmarks.durable_peers", "faststream_outbox"]
+_PRELOADED = [
+    __name__,  # the others need the peers' environment
+    f"{__package__}.comparison",
+    "tests.benchmarks.durable_peers",
+    "faststream_outbox",
+]
 
 
 @attrs.frozen(kw_only=True)
@@ -38,7 +43,7 @@ class Variant:
     contenders: Mapping[str, type[Service]]
     database: str = "postgresql"
     has_rocketmq: bool = False
-    has_separate_worker: bool = False
+    separate_workers: int = 0
     delay_seconds: float = 0.0
 
 
@@ -76,7 +81,7 @@ def run_pass(
             setup,
             load,
             read_counters,
-            has_separate_worker=variant.has_separate_worker,
+            separate_workers=variant.separate_workers,
         )
 
 
@@ -96,7 +101,7 @@ def _run_processes(
     load: Load,
     read_counters: Callable[[], Readings],
     *,
-    has_separate_worker: bool,
+    separate_workers: int,
 ) -> Readings:
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(_PRELOADED)
@@ -111,20 +116,24 @@ def _run_processes(
                 child_pipe.close()  # so that the end of one process is noticed by the other
             return process.pid
 
-        worker_pid = None
-        worker_pipes: tuple[Connection, ...] = ()
-        if has_separate_worker:
+        worker_pids = []
+        command_writers = []
+        report_readers = []
+        for _ in range(separate_workers):
             command_reader, command_writer = context.Pipe(duplex=False)
             report_reader, report_writer = context.Pipe(duplex=False)
             worker_setup = _with_roles(setup, _WORKER_ROLES)
-            worker_pid = start(_run_worker, worker_setup, command_reader, report_writer)
-            worker_pipes = (command_writer, report_reader)
+            worker_pids.append(start(_run_worker, worker_setup, command_reader, report_writer))
+            command_writers.append(command_writer)
+            report_readers.append(report_reader)
+        if separate_workers:
             setup = _with_roles(setup, _WEB_ROLES)
         pipe, child_pipe = context.Pipe()
         stack.enter_context(pipe)
+        worker_pipes = [*command_writers, *report_readers]
         start(functools.partial(_run_phases, load), setup, child_pipe, *worker_pipes)
         while (message := pipe.recv()) == _READ_COUNTERS:
-            worker_cpu_seconds = cpu_seconds_of(worker_pid) if worker_pid else 0
+            worker_cpu_seconds = sum(map(cpu_seconds_of, worker_pids))
             pipe.send(read_counters() | {"worker_cpu_ms": 1000 * worker_cpu_seconds})
     if isinstance(message, BenchError):
         raise message
@@ -149,7 +158,10 @@ def _run_phases(
     _prepare_process()
     try:
         service = service_class(setup)
-        worker = SeparateWorker(*worker_pipes) if worker_pipes else LocalWorker(service)
+        if workers := len(worker_pipes) // 2:
+            worker = SeparateWorker(commands=worker_pipes[:workers], reports=worker_pipes[workers:])
+        else:
+            worker = LocalWorker(service)
         pipe.send(Phases(service, worker, load, read_counters).run())
     except Exception:  # noqa: BLE001  # the parent raises it
         pipe.send(BenchError(f"{service_class.__name__} failed:\n{traceback.format_exc()}"))

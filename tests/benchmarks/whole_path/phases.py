@@ -20,6 +20,8 @@ Readings = dict[str, float]
 
 _TIMEOUT_SECONDS = 120
 _WARM_UP_EVENTS = 15
+_BURST_EVENTS = 20
+_PAUSE_SECONDS = 0.5
 _BOOKKEEPING_SECONDS = 0.3  # a library releases or finishes its job after the handler's commit
 
 
@@ -31,6 +33,7 @@ class Load:
         backlog: The events that are committed before the worker starts.
         trickle: The events that are then committed at 10 a second.
         steady: The events that are then offered at 100 a second.
+        after_pause: The events that then each follow a burst and half a second without events.
         quiet_seconds: How long the service then has to become idle.
         idle_seconds: How long it is then observed without events.
         subscribers: The handlers of each event.
@@ -40,6 +43,7 @@ class Load:
     backlog: int
     trickle: int = 0
     steady: int = 0
+    after_pause: int = 0
     quiet_seconds: float = 0
     idle_seconds: float = 0
     subscribers: int = 1
@@ -75,6 +79,9 @@ class Phases:
             self._live("trickle", load.trickle, 10)
         if load.steady:
             self._live("steady", load.steady, 100)
+        if load.after_pause:
+            latencies = [self._latency_after_pause() for _ in range(load.after_pause)]
+            self._results["after_pause.p50_ms"] = statistics.median(latencies)
         if load.idle_seconds:
             time.sleep(load.quiet_seconds)
             with self._costs("idle", load.idle_seconds):
@@ -112,6 +119,13 @@ class Phases:
         self._results[f"{phase}.per_second"] = min(rate, count / seconds)
         self._results[f"{phase}.p50_ms"] = statistics.median(latencies)
         self._results[f"{phase}.p99_ms"] = percentile(latencies, 0.99)
+
+    def _latency_after_pause(self) -> float:
+        self._commit_at_rate(_BURST_EVENTS, 100)
+        time.sleep(_PAUSE_SECONDS - _BOOKKEEPING_SECONDS)
+        self._commit()
+        self._wait_for_handlers()
+        return 1000 * self._seconds_to_last_effect(self._begun_at[-1])
 
     def _commit_at_rate(self, count: int, rate: float) -> None:
         started = time.perf_counter()

@@ -1,7 +1,8 @@
-"""The worker of a service: in the process that commits the events, or in one of its own."""
+"""The worker of a service: in the process that commits the events, or in separate ones."""
 
+from collections.abc import Sequence
 from contextlib import suppress
-from multiprocessing.connection import Connection
+from multiprocessing.connection import Connection, wait
 
 from tests.benchmarks.whole_path.services import Handled, Service
 from tests.support.costs.databases import BenchError
@@ -27,37 +28,41 @@ class LocalWorker:
 
 
 class SeparateWorker:
-    """Controls the process that runs ``serve_worker``.
+    """Controls the processes that run ``serve_worker``.
 
-    The times that it reports are comparable, because all processes share the monotonic clock.
+    The times that they report are comparable, because all processes share the monotonic clock.
     """
 
-    def __init__(self, commands: Connection, reports: Connection) -> None:
+    def __init__(self, commands: Sequence[Connection], reports: Sequence[Connection]) -> None:
         self._commands = commands
         self._reports = reports
         self._handled: list[Handled] = []
-        self._is_started = False
+        self._started = 0
 
     def start(self) -> None:
-        self._commands.send(_START)
-        while not self._is_started:
-            self._receive()
+        for pipe in self._commands:
+            pipe.send(_START)
+        while self._started < len(self._commands):
+            self._receive(timeout=None)
 
     def handled(self) -> list[Handled]:
-        """Return the effects that are committed so far."""
-        while self._reports.poll():
-            self._receive()
-        return self._handled
+        """Return the effects that are committed so far, in the order of their commits."""
+        while self._receive(timeout=0):
+            pass
+        return sorted(self._handled, key=lambda effect: effect.committed_at)
 
-    def _receive(self) -> None:
-        try:
-            report = self._reports.recv()
-        except EOFError:
-            raise BenchError("the worker process has ended") from None
-        if report == _STARTED:
-            self._is_started = True
-        else:
-            self._handled.append(report)
+    def _receive(self, timeout: float | None) -> bool:
+        ready = wait(self._reports, timeout)
+        for pipe in ready:
+            try:
+                report = pipe.recv()
+            except EOFError:
+                raise BenchError("a worker process has ended") from None
+            if report == _STARTED:
+                self._started += 1
+            else:
+                self._handled.append(report)
+        return bool(ready)
 
 
 def serve_worker(service: Service, commands: Connection, reports: Connection) -> None:
