@@ -1,6 +1,5 @@
 """The example with two shards, under traffic, through a move and the crash of one server."""
 
-import datetime as dt
 import secrets
 import subprocess
 import sys
@@ -18,14 +17,12 @@ from tests.services.disposable import disposable
 from tests.support import servers
 from tests.support.databases import own_database
 from tests.support.script import ROOT, child_environment
-from tests.support.waiting import eventually, holds
+from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.service("postgresql", "mariadb", "rocketmq"), pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.service("postgresql", "mariadb", "rocketmq"), pytest.mark.timeout(600)]
 
 MOVED = "cart-moved"
 PATIENCE_SECONDS = 90
-# A move that skips a wait finishes within this time. A correct one passes however long it is.
-OBSERVATION = dt.timedelta(seconds=1.5)
 
 
 class Customers:
@@ -175,7 +172,31 @@ def alter_reservations(shard, change):
         connection.exec_driver_sql(f"ALTER TABLE reservations {change}")
 
 
-def test_a_move_and_a_crash_lose_reorder_and_misplace_no_event(environment, server_b, tmp_path):
+@pytest.fixture
+def checks(monkeypatch):
+    """Record each time that a move checks whether it can continue."""
+    calls = []
+    stored_ids = moving.stored_ids
+
+    def record(cart_id, shard):
+        calls.append(cart_id)
+        return stored_ids(cart_id, shard)
+
+    monkeypatch.setattr(moving, "stored_ids", record)
+    return calls
+
+
+def finishes(move, checks):
+    """Return whether a move ends, instead of checking the present state and waiting on."""
+    # The first check may have begun earlier, and only the third shows that the second has failed.
+    enough = len(checks) + 3
+    eventually(lambda: move.done() or len(checks) >= enough, seconds=PATIENCE_SECONDS)
+    return move.done()
+
+
+def test_a_move_and_a_crash_lose_reorder_and_misplace_no_event(
+    environment, server_b, checks, tmp_path
+):
     with ExitStack() as stack:
         shards = {shard: shop.create_shard(shard) for shard in settings.SHARD_URLS}
         old, new = shards.values()
@@ -203,13 +224,13 @@ def test_a_move_and_a_crash_lose_reorder_and_misplace_no_event(environment, serv
 
             # The move meets a retry in the old shard, and then a consumer that is not running.
             moved = pool.submit(move)
-            has_passed_the_retry = holds(moved.done, OBSERVATION)
+            has_passed_the_retry = finishes(moved, checks)
             alter_reservations(old, "DROP CONSTRAINT fault")
             eventually(
-                lambda: moving.handled_ids(MOVED, old) == moving.stored_ids(MOVED, old),
+                lambda: len(moving.handled_ids(MOVED, old)) == timeline(old).total,
                 seconds=PATIENCE_SECONDS,
             )
-            has_passed_the_consumer = holds(moved.done, OBSERVATION)
+            has_passed_the_consumer = finishes(moved, checks)
             stack.enter_context(worker("analytics", environment, tmp_path / "analytics.log"))
             moved.result()
             customers.wait_for_items(MOVED, 2)
