@@ -224,17 +224,19 @@ def test_a_move_and_a_crash_lose_reorder_and_misplace_no_event(
 
             # The move meets a retry in the old shard, and then a consumer that is not running.
             moved = pool.submit(move)
-            has_passed_the_retry = finishes(moved, checks)
+            assert not finishes(moved, checks), "the move has left a retry behind"
             alter_reservations(old, "DROP CONSTRAINT fault")
             eventually(
                 lambda: len(moving.handled_ids(MOVED, old)) == timeline(old).total,
                 seconds=PATIENCE_SECONDS,
             )
-            has_passed_the_consumer = finishes(moved, checks)
+            assert not finishes(moved, checks), "the move has not waited for the other service"
             stack.enter_context(worker("analytics", environment, tmp_path / "analytics.log"))
             moved.result()
+            assert timeline(old).timers == ()
+            [moved_timer] = timeline(new).timers
+            assert moved_timer.due_at == timer.due_at
             customers.wait_for_items(MOVED, 2)
-            timers = {shard: timeline(app).timers for shard, app in shards.items()}
             assert not customers.failures
 
             server_b.kill()
@@ -268,14 +270,11 @@ def test_a_move_and_a_crash_lose_reorder_and_misplace_no_event(
             assert reserved(app) == {cart_id: committed[cart_id] for cart_id in own}
         for cart_id, count in customers.confirmed.items():
             assert len(committed[cart_id]) >= count
-        assert (has_passed_the_retry, has_passed_the_consumer) == (False, False)
         assert set(customers.failures) == {"b"}
         versions = [event.aggregate_version for app in (old, new) for event in timeline(app).events]
         assert versions == sorted(set(versions))
 
-        assert timers["a"] == ()
-        assert [entry.due_at for entry in timers["b"]] == [timer.due_at]
-        new.timers.fire([timers["b"][0].id])
+        new.timers.fire([moved_timer.id])
         eventually(lambda: recorded(consumer)[MOVED][-1] == "abandoned", seconds=PATIENCE_SECONDS)
         remind_at = sa.select(shop.Cart.remind_at).where(shop.Cart.id == MOVED)
         eventually(lambda: rows(new, remind_at) == [(None,)], seconds=PATIENCE_SECONDS)
