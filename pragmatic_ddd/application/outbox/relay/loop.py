@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import nullcontext
+from contextvars import ContextVar
 from types import TracebackType
 from typing import Self
 
@@ -61,6 +62,8 @@ _EMPTY_ROUND = RelayRound()
 _SLOW_CLAIM_SECONDS = 0.1
 # A claim makes fewer round trips than this, so a distant database alone does not make it slow.
 _SLOW_CLAIM_LOOKUPS = 10
+# Not an argument of ``wake``, because a subclass may override that method without one.
+_is_notification: ContextVar[bool] = ContextVar("is_notification", default=False)
 
 
 @attrs.define(kw_only=True, eq=False)
@@ -298,7 +301,10 @@ class OutboxRelay:
         While its claims are slow and empty, the relay first waits for as long as one of them takes.
         """
         self._expects_rows = True
-        self._is_woken_directly = True
+        if _is_notification.get():
+            self._notification_backoff.record_notification()
+        else:
+            self._is_woken_directly = True
         self._wake_up.notify()
 
     def stop(self) -> None:
@@ -385,10 +391,12 @@ class OutboxRelay:
         return self._stopping or (self._gate is not None and self._gate.refusal is not None)
 
     def _wake_after_backoff(self) -> None:
-        """Like ``wake``, for a notification, which the other relays have received too."""
-        self._expects_rows = True
-        self._notification_backoff.record_notification()
-        self._wake_up.notify()
+        """Call ``wake`` for a notification, which the other relays have received too."""
+        token = _is_notification.set(True)
+        try:
+            self.wake()
+        finally:
+            _is_notification.reset(token)
 
     def _run_while_listening(self) -> None:
         _logger.info(
@@ -478,8 +486,8 @@ class OutboxRelay:
         end = time.monotonic() + delay.total_seconds()
         while not self._stopping and (left := end - time.monotonic()) > 0.0:
             if self._wake_up.sleep(left) and may_be_woken:
-                woken_for = 0.0 if self._is_woken_directly else self._notification_backoff.ends_at
-                end = min(end, max(woken_for, self._claim_backoff.ends_at))
+                earliest = 0.0 if self._is_woken_directly else self._notification_backoff.ends_at
+                end = min(end, max(earliest, self._claim_backoff.ends_at))
 
 
 @attrs.frozen(kw_only=True, eq=False)

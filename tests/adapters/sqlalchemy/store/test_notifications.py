@@ -117,28 +117,15 @@ def spy(store):
         yield count
 
 
-def recorded_wakes(monkeypatch):
-    """Return a list that grows whenever a listener has woken its relay."""
-    wakes = []
-    listening = SqlAlchemyOutboxStore.listening
-
-    def listen_and_record(store, wake):
-        return listening(store, lambda: (wake(), wakes.append(None)))
-
-    monkeypatch.setattr(SqlAlchemyOutboxStore, "listening", listen_and_record)
-    return wakes
-
-
 def await_listening(wakes, since=0):
     """Wait for the wake-up after connecting, and that of the test notification."""
     eventually(lambda: len(wakes) >= since + 2)
 
 
 def test_a_commit_wakes_a_sleeping_relay(outbox, writer, monkeypatch):
-    publisher = Publisher()
-    wakes = recorded_wakes(monkeypatch)
-    polled = []
-    next_due_in = SqlAlchemyOutboxStore.next_due_in
+    publisher, wakes, polled = Publisher(), [], []
+    wake, next_due_in = OutboxRelay.wake, SqlAlchemyOutboxStore.next_due_in
+    monkeypatch.setattr(OutboxRelay, "wake", lambda self: (wake(self), wakes.append(None)))
     monkeypatch.setattr(
         SqlAlchemyOutboxStore,
         "next_due_in",
@@ -242,8 +229,8 @@ def test_resolving_a_dead_letter_notifies(outbox, writer, action):
 
 
 def test_notifications_do_not_end_the_backoff_of_a_broker_outage(outbox, writer, monkeypatch):
-    publisher = Publisher()
-    wakes = recorded_wakes(monkeypatch)
+    publisher, wakes, wake = Publisher(), [], OutboxRelay.wake
+    monkeypatch.setattr(OutboxRelay, "wake", lambda self: (wake(self), wakes.append(None)))
     health = BrokerHealth(monotonic=lambda: 0.0)  # the next probe is never due
     health.failed("id", BrokerUnavailableError("id", "topic", "down"))
 

@@ -51,9 +51,9 @@ def waits_of(monkeypatch):
         monkeypatch.setattr(module, "time", clock)
     monkeypatch.setattr(polling, "random", SimpleNamespace(uniform=lambda *ends: sum(ends) / 2))
 
-    def run(*steps):
+    def run(*steps, relay_class=OutboxRelay):
         store = ListeningStore()
-        relay = OutboxRelay(
+        relay = relay_class(
             store=store,
             publisher=ScriptedPublisher(longest_call=seconds(1)),
             config=OutboxRelayConfig(poll_interval=dt.timedelta(hours=1)),
@@ -108,3 +108,15 @@ def test_a_direct_wake_up_does_not_wait_for_the_backoff(waits_of):
 
 def test_empty_rounds_without_a_notification_cause_no_backoff(waits_of):
     assert waits_of(*["direct"] * 7, "work") == [0] * 8
+
+
+def test_notifications_call_the_wake_of_a_subclass_and_still_back_off(waits_of):
+    wakes = []
+
+    class CountingRelay(OutboxRelay):
+        def wake(self):
+            wakes.append(None)
+            super().wake()
+
+    assert waits_of(*["empty"] * 7, relay_class=CountingRelay) == [0, *BACKOFF]
+    assert len(wakes) == 7
