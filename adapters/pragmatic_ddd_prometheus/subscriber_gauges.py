@@ -72,6 +72,11 @@ class SubscriberGauges:
             self._by_outbox.replace({"outbox": outbox, "group": group}, readings, combined)
             self._by_group.replace({"group": group}, _highest(list(outboxes.values())), combined)
 
+    def forget(self, outbox: str, group: str) -> None:
+        """Exclude an outbox from the group's later maximums, until it is measured again."""
+        with self._lock:
+            self._latest.get(group, {}).pop(outbox, None)
+
 
 class _GaugeSet:
     """The gauges of ``_GAUGES``. A *scope* has the labels that precede ``subscriber``."""

@@ -44,6 +44,7 @@ class IEventMetrics(Protocol):
       at least one message of a broker consumer was held up.
     - ``subscriber_backlogs(group: str, backlogs: Sequence[SubscriberBacklog])`` records a periodic
       measurement of all durable subscribers of a group.
+    - ``subscribers_stopped(group: str)`` is called at the shutdown, when those measurements end.
     - ``handler_timed_out(subscriber: str, count: int)`` counts calls that exceeded their timeout.
     - ``subscriber_throttled(subscriber: str, seconds: float)`` adds time that a subscriber waits
       for its rate limit.

@@ -232,6 +232,23 @@ def test_a_healthy_shard_does_not_hide_the_dead_letters_of_another(metrics):
     assert value("pragmatic_ddd_subscriber_paused", labels) == 0
 
 
+def test_a_stopped_application_leaves_the_gauges_of_its_group_to_the_others(tmp_path, metrics):
+    def paused_gauges():
+        return samples(metrics.exposition()[0].decode(), "subscriber_paused")
+
+    with database("sqlite", tmp_path) as engine:
+        app = an_app(engine, metrics=PrometheusMetrics(metrics.registry, outbox="blue"))
+        app.subscriber("mail")(_accept)
+        with app:
+            eventually(paused_gauges)
+            report_shard(metrics.registry, "green", audit=0)
+            assert len(paused_gauges()) == 2
+
+    report_shard(metrics.registry, "green", audit=1)
+
+    assert paused_gauges() == [1]
+
+
 def test_a_subscriber_that_one_shard_removes_keeps_the_gauges_of_the_other(metrics):
     report_shard(metrics.registry, "eu", mail=2)
     report_shard(metrics.registry, "us", mail=5)
