@@ -12,6 +12,7 @@ from pragmatic_ddd_app import Application
 
 App = Application[sa.Engine]
 CART_KEYS = (Base.metadata.tables["carts"].c.id, reservations.c.cart_id)
+FINISHED = {"DONE", "SKIPPED"}
 TIMEOUT_SECONDS = 120
 
 
@@ -51,7 +52,7 @@ def handled_ids(cart_id: str, service: App) -> set[str]:
     return {
         event.message_id
         for event in timeline.events
-        if {delivery.status for delivery in event.deliveries} == {"DONE"}
+        if event.deliveries and all(delivery.status in FINISHED for delivery in event.deliveries)
     }
 
 

@@ -4,6 +4,7 @@ import secrets
 import subprocess
 import sys
 import threading
+import time
 from collections import Counter, defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
@@ -12,6 +13,7 @@ import pytest
 import sqlalchemy as sa
 
 from examples.shards import analytics, moving, settings, shop
+from pragmatic_ddd_app import Application, Router
 from tests.examples.test_services_over_brokers import running
 from tests.services.disposable import disposable
 from tests.support import servers
@@ -19,17 +21,27 @@ from tests.support.databases import own_database
 from tests.support.script import ROOT, child_environment
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.service("postgresql", "mariadb", "rocketmq"), pytest.mark.timeout(600)]
-
 MOVED = "cart-moved"
 PATIENCE_SECONDS = 90
+
+
+def wait_until(condition):
+    """Poll rarely, because most conditions read whole tables and would slow the workers."""
+
+    def check():
+        if condition():
+            return True
+        time.sleep(0.2)
+        return False
+
+    eventually(check, seconds=PATIENCE_SECONDS)
 
 
 class Customers:
     """Adds numbered items to the carts, in one thread for each shard."""
 
     def __init__(self, shards):
-        self.homes = {f"cart-{shard}{number}": shard for shard in shards for number in range(4)}
+        self.homes = {f"cart-{shard}{number}": shard for shard in shards for number in range(2)}
         self.homes[MOVED] = "a"
         self.confirmed = Counter()
         self.commits = Counter()
@@ -56,14 +68,18 @@ class Customers:
 
     def wait_for_items(self, cart_id, count):
         target = self.confirmed[cart_id] + count
-        eventually(lambda: self.confirmed[cart_id] >= target, seconds=PATIENCE_SECONDS)
+        wait_until(lambda: self.confirmed[cart_id] >= target)
 
     def _shop(self, shard):
-        while not self._stopping.wait(0.4):
+        pause_seconds = 0.0
+        while not self._stopping.wait(pause_seconds):
+            started = time.monotonic()
             for cart_id, lock in self._locks.items():
                 with lock:
                     if self.homes[cart_id] == shard:
                         self._add_item(cart_id, shard)
+            # On a loaded machine, a fixed rate would outrun the workers.
+            pause_seconds = min(0.2 + 5 * (time.monotonic() - started), 3.0)
 
     def _add_item(self, cart_id, shard):
         try:
@@ -183,6 +199,8 @@ def checks(monkeypatch):
         return stored_ids(cart_id, shard)
 
     monkeypatch.setattr(moving, "stored_ids", record)
+    # The test holds the move up with three of its own waits, and then starts a worker.
+    monkeypatch.setattr(moving, "TIMEOUT_SECONDS", 4 * PATIENCE_SECONDS)
     return calls
 
 
@@ -190,10 +208,12 @@ def finishes(move, checks):
     """Return whether a move ends, instead of checking the present state and waiting on."""
     # The first check may have begun earlier, and only the third shows that the second has failed.
     enough = len(checks) + 3
-    eventually(lambda: move.done() or len(checks) >= enough, seconds=PATIENCE_SECONDS)
+    wait_until(lambda: move.done() or len(checks) >= enough)
     return move.done()
 
 
+@pytest.mark.service("postgresql", "mariadb", "rocketmq")
+@pytest.mark.timeout(600)
 def test_a_move_and_a_crash_lose_reorder_and_misplace_no_event(
     environment, server_b, checks, tmp_path
 ):
@@ -220,16 +240,13 @@ def test_a_move_and_a_crash_lose_reorder_and_misplace_no_event(
 
         with customers.shopping(), ThreadPoolExecutor() as pool:
             customers.wait_for_items(MOVED, 3)
-            eventually(lambda: has_failed_delivery(old), seconds=PATIENCE_SECONDS)
+            wait_until(lambda: has_failed_delivery(old))
 
             # The move meets a retry in the old shard, and then a consumer that is not running.
             moved = pool.submit(move)
             assert not finishes(moved, checks), "the move has left a retry behind"
             alter_reservations(old, "DROP CONSTRAINT fault")
-            eventually(
-                lambda: len(moving.handled_ids(MOVED, old)) == timeline(old).total,
-                seconds=PATIENCE_SECONDS,
-            )
+            wait_until(lambda: len(moving.handled_ids(MOVED, old)) == timeline(old).total)
             assert not finishes(moved, checks), "the move has not waited for the other service"
             stack.enter_context(worker("analytics", environment, tmp_path / "analytics.log"))
             moved.result()
@@ -240,26 +257,22 @@ def test_a_move_and_a_crash_lose_reorder_and_misplace_no_event(
             assert not customers.failures
 
             server_b.kill()
-            eventually(lambda: customers.failures["b"], seconds=PATIENCE_SECONDS)
+            wait_until(lambda: customers.failures["b"])
             commits_before_the_crash = customers.commits["a"]
             customers.wait_for_items("cart-a0", 5)
             newest = str(customers.confirmed["cart-a0"])
-            eventually(lambda: newest in reserved(old)["cart-a0"], seconds=PATIENCE_SECONDS)
-            eventually(
-                lambda: f"added {newest}" in recorded(consumer).get("cart-a0", ()),
-                seconds=PATIENCE_SECONDS,
-            )
+            wait_until(lambda: newest in reserved(old).get("cart-a0", ()))
+            wait_until(lambda: f"added {newest}" in recorded(consumer).get("cart-a0", ()))
             commits_during_the_outage = customers.commits["a"] - commits_before_the_crash
             server_b.start()
             customers.wait_for_items(MOVED, 2)
 
         committed = items(old) | items(new)
-        eventually(
+        wait_until(
             lambda: (
                 total(recorded(consumer)) >= total(committed)
                 and total(reserved(old)) + total(reserved(new)) >= total(committed)
-            ),
-            seconds=PATIENCE_SECONDS,
+            )
         )
         expected = {
             cart_id: [f"added {item}" for item in added] for cart_id, added in committed.items()
@@ -275,9 +288,9 @@ def test_a_move_and_a_crash_lose_reorder_and_misplace_no_event(
         assert versions == sorted(set(versions))
 
         new.timers.fire([moved_timer.id])
-        eventually(lambda: recorded(consumer)[MOVED][-1] == "abandoned", seconds=PATIENCE_SECONDS)
+        wait_until(lambda: recorded(consumer)[MOVED][-1] == "abandoned")
         remind_at = sa.select(shop.Cart.remind_at).where(shop.Cart.id == MOVED)
-        eventually(lambda: rows(new, remind_at) == [(None,)], seconds=PATIENCE_SECONDS)
+        wait_until(lambda: rows(new, remind_at) == [(None,)])
 
         print(
             f"{total(committed)} events in {len(committed)} carts; the moved cart had "
@@ -286,3 +299,28 @@ def test_a_move_and_a_crash_lose_reorder_and_misplace_no_event(
             f"{customers.failures['b']} commands failed in shard b"
         )
         assert run_module("examples.shards.demo", environment) == ["added teapot", "added kettle"]
+
+
+def test_a_move_counts_a_skipped_event_as_handled(tmp_path):
+    router = Router()
+
+    @router.subscriber("reservations")
+    def reject(event: shop.ItemAdded) -> None:
+        raise LookupError("out of stock")
+
+    engine = sa.create_engine(f"sqlite:///{tmp_path}/shard.db")
+    app = Application.service(
+        "shard", engine, metadata=shop.Base.metadata, events=[shop.CartAbandoned], routers=[router]
+    )
+    shop.Base.metadata.create_all(engine)
+    with app:
+        app.execute(shop.open_cart, MOVED)
+        app.execute(shop.add_item, MOVED, "teapot")
+        wait_until(lambda: has_failed_delivery(app))
+        assert moving.handled_ids(MOVED, app) == set()
+
+        [message_id] = moving.stored_ids(MOVED, app)
+        app.subscribers.named("reservations").skip([message_id], by="test", reason="out of stock")
+
+        assert moving.handled_ids(MOVED, app) == {message_id}
+    engine.dispose()
