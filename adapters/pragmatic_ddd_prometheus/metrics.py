@@ -145,10 +145,6 @@ class PrometheusMetrics(IEventMetrics):
         """Record the backlogs of all durable subscribers of a group."""
         self._instruments.subscriber_gauges.record(self._outbox, group, backlogs, self._combined)
 
-    def subscribers_stopped(self, group: str) -> None:
-        """Leave the group's gauges without the label ``outbox`` to the outboxes that still run."""
-        self._instruments.subscriber_gauges.forget(self._outbox, group)
-
     def timer_fired(self, kind: TimerKind, event_type: str, lateness: dt.timedelta) -> None:
         """Count a fired timer, and record how late it was."""
         label = self._instruments.event_types.value(event_type)

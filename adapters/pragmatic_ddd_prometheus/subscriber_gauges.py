@@ -37,7 +37,7 @@ _GAUGES: tuple[tuple[str, str, list[str]], ...] = (
 
 
 class SubscriberGauges:
-    """The latest measurement of each consumer group in each outbox. Thread-safe."""
+    """The highest values among the running applications of each consumer group. Thread-safe."""
 
     def __init__(self, gauge: _NewGauge) -> None:
         self._by_group = _GaugeSet(
@@ -53,7 +53,8 @@ class SubscriberGauges:
                 for name, _, labels in _GAUGES
             ]
         )
-        self._latest: dict[str, dict[str, _Readings]] = {}  # by group and outbox
+        # By group, and then by the outbox label and the thread that has measured.
+        self._latest: dict[str, dict[tuple[str, threading.Thread], _Readings]] = {}
         self._lock = threading.Lock()
 
     def record(
@@ -66,16 +67,19 @@ class SubscriberGauges:
         """Replace a group's series. In multiprocess mode, ``combined`` reads all processes."""
         readings = {backlog.name: _values_of(backlog) for backlog in backlogs}
         with self._lock:
-            # Shards and tenants without a broker share their group.
-            outboxes = self._latest.setdefault(group, {})
-            outboxes[outbox] = readings
-            self._by_outbox.replace({"outbox": outbox, "group": group}, readings, combined)
-            self._by_group.replace({"group": group}, _highest(list(outboxes.values())), combined)
-
-    def forget(self, outbox: str, group: str) -> None:
-        """Exclude an outbox from the group's later maximums, until it is measured again."""
-        with self._lock:
-            self._latest.get(group, {}).pop(outbox, None)
+            # Applications can share their group, their outbox label and their metrics object. But
+            # each measures in its own thread, which ends at its shutdown.
+            running = {
+                (label, thread): latest
+                for (label, thread), latest in self._latest.get(group, {}).items()
+                if thread.is_alive()
+            }
+            running[outbox, threading.current_thread()] = readings
+            self._latest[group] = running
+            same_label = [latest for (label, _), latest in running.items() if label == outbox]
+            scope = {"outbox": outbox, "group": group}
+            self._by_outbox.replace(scope, _highest(same_label), combined)
+            self._by_group.replace({"group": group}, _highest(list(running.values())), combined)
 
 
 class _GaugeSet:

@@ -98,11 +98,6 @@ def report_subscriber_backlogs(
     _call_optional(metrics, "subscriber_backlogs", group, backlogs)
 
 
-def report_subscribers_stopped(metrics: IEventMetrics, group: str) -> None:
-    """Call ``subscribers_stopped`` if the class of ``metrics`` defines it."""
-    _call_optional(metrics, "subscribers_stopped", group)
-
-
 def report_timer_fired(
     metrics: IEventMetrics, kind: TimerKind, event_type: str, lateness: dt.timedelta
 ) -> None:

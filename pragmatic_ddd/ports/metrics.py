@@ -43,8 +43,8 @@ class IEventMetrics(Protocol):
     - ``consumer_stalled(group: str, reason: StallReason, seconds: float)`` adds time during which
       at least one message of a broker consumer was held up.
     - ``subscriber_backlogs(group: str, backlogs: Sequence[SubscriberBacklog])`` records a periodic
-      measurement of all durable subscribers of a group.
-    - ``subscribers_stopped(group: str)`` is called at the shutdown, when those measurements end.
+      measurement of all durable subscribers of a group. Each application calls it from one thread
+      of its own, which ends at its shutdown.
     - ``handler_timed_out(subscriber: str, count: int)`` counts calls that exceeded their timeout.
     - ``subscriber_throttled(subscriber: str, seconds: float)`` adds time that a subscriber waits
       for its rate limit.

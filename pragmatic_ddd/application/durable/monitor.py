@@ -28,7 +28,6 @@ from pragmatic_ddd.application.logs.permanent_failures import failure_level
 from pragmatic_ddd.application.metrics import (
     report_stall,
     report_subscriber_backlogs,
-    report_subscribers_stopped,
     report_throttling,
     report_timeout,
 )
@@ -119,7 +118,6 @@ class DeliveryMonitor:
     def shutdown(self) -> None:
         """Stop the thread. Idempotent."""
         self._runner.shutdown(_SHUTDOWN_TIMEOUT)
-        report_subscribers_stopped(self.metrics, self.group)
 
     def check_health(self) -> ComponentHealth:
         """Return the state, with the backlogs that were last measured."""

@@ -1,7 +1,9 @@
 """What ``PrometheusMetrics`` records, in one process and in several."""
 
+import contextlib
 import datetime as dt
 import time
+from logging import WARNING
 
 import pytest
 from prometheus_client import CollectorRegistry
@@ -247,6 +249,52 @@ def test_a_stopped_application_leaves_the_gauges_of_its_group_to_the_others(tmp_
     report_shard(metrics.registry, "green", audit=1)
 
     assert paused_gauges() == [1]
+
+
+@pytest.mark.parametrize("shares_the_object", [False, True])
+def test_unnamed_applications_report_their_highest_value(shares_the_object, tmp_path, caplog):
+    registry = CollectorRegistry()
+    measured = []
+
+    class Watched(PrometheusMetrics):
+        def subscriber_backlogs(self, group, backlogs):
+            super().subscriber_backlogs(group, backlogs)
+            names = ["subscriber_paused", "outbox_subscriber_paused"]
+            measured.append([total(self, name) for name in names])
+
+    def measure(app):
+        """Start the application, and return the gauges after its first measurement."""
+        measured.clear()
+        app.start()
+        eventually(lambda: measured)
+        return measured[0]
+
+    shared = Watched(registry)
+
+    def create_app(engine):
+        app = an_app(engine, metrics=shared if shares_the_object else Watched(registry))
+        app.subscriber("mail")(_accept)
+        stack.callback(app.shutdown)
+        return app
+
+    with contextlib.ExitStack() as stack:
+        engines = {}
+        for tenant in ("eu", "us"):
+            (tmp_path / tenant).mkdir()
+            engines[tenant] = stack.enter_context(database("sqlite", tmp_path / tenant))
+        with create_app(engines["eu"]) as app:
+            app.subscribers.named("mail").pause()
+        paused = create_app(engines["eu"])
+        healthy = create_app(engines["us"])
+
+        assert measure(paused) == [1, 1]
+        assert measure(healthy) == [1, 1]
+
+        paused.shutdown()
+        healthy.shutdown()
+        assert measure(create_app(engines["us"])) == [0, 0]
+
+    assert [record.message for record in caplog.records if record.levelno >= WARNING] == []
 
 
 def test_a_subscriber_that_one_shard_removes_keeps_the_gauges_of_the_other(metrics):
