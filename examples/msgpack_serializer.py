@@ -4,6 +4,7 @@ The default serializer still converts each value, so events keep their validatio
 """
 
 import json
+from typing import cast
 
 import msgpack
 
@@ -22,8 +23,8 @@ class MessagePackSerializer:
 
     def serialize(self, event: DomainEvent) -> bytes:
         """Return the event as MessagePack."""
-        payload: bytes = msgpack.packb(json.loads(self._json.serialize(event)))
-        return payload
+        fields = json.loads(self._json.serialize(event))
+        return cast("bytes", msgpack.packb(fields))
 
     def deserialize(self, payload: bytes, *, event_type: str, event_version: int) -> DomainEvent:
         """Read an event. Older events, and those of other services, may still be JSON."""
