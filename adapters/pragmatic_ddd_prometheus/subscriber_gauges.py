@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 from prometheus_client import CollectorRegistry, Gauge
 
+from pragmatic_ddd.application.metrics import measuring_thread
 from pragmatic_ddd.ports.deliveries import SubscriberBacklog
 
 _NewGauge = Callable[[str, str, list[str]], Gauge]
@@ -53,8 +54,8 @@ class SubscriberGauges:
                 for name, _, labels in _GAUGES
             ]
         )
-        # By group, and then by the outbox label and the thread that has measured.
-        self._latest: dict[str, dict[tuple[str, threading.Thread], _Readings]] = {}
+        # By group, and then by the outbox label and the application's thread, if it has measured.
+        self._latest: dict[str, dict[tuple[str, threading.Thread | None], _Readings]] = {}
         self._lock = threading.Lock()
 
     def record(
@@ -72,9 +73,15 @@ class SubscriberGauges:
             running = {
                 (label, thread): latest
                 for (label, thread), latest in self._latest.get(group, {}).items()
-                if thread.is_alive()
+                if thread is None or thread.is_alive()
             }
-            running[outbox, threading.current_thread()] = readings
+            # A program's own call may come from any thread, so it is not another application. It
+            # replaces all values with its label, until the next measurement.
+            source = measuring_thread.get()
+            for label, thread in list(running):
+                if label == outbox and None in (source, thread):
+                    del running[label, thread]
+            running[outbox, source] = readings
             self._latest[group] = running
             same_label = [latest for (label, _), latest in running.items() if label == outbox]
             scope = {"outbox": outbox, "group": group}

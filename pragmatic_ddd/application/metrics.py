@@ -2,7 +2,9 @@
 
 import datetime as dt
 import logging
+import threading
 from collections.abc import Callable, Sequence
+from contextvars import ContextVar
 from typing import ParamSpec
 
 import attrs
@@ -15,6 +17,9 @@ from pragmatic_ddd.ports.timers import IgnoreReason, SagaBacklog, TimerBacklog, 
 _logger = logging.getLogger(__name__)
 
 _P = ParamSpec("_P")
+
+# Set while an application reports its subscribers' backlogs, but not in a program's own call.
+measuring_thread: ContextVar[threading.Thread | None] = ContextVar("measuring_thread", default=None)
 
 
 @attrs.frozen
@@ -95,7 +100,11 @@ def report_subscriber_backlogs(
     metrics: IEventMetrics, group: str, backlogs: Sequence[SubscriberBacklog]
 ) -> None:
     """Call ``subscriber_backlogs`` if the class of ``metrics`` defines it."""
-    _call_optional(metrics, "subscriber_backlogs", group, backlogs)
+    token = measuring_thread.set(threading.current_thread())
+    try:
+        _call_optional(metrics, "subscriber_backlogs", group, backlogs)
+    finally:
+        measuring_thread.reset(token)
 
 
 def report_timer_fired(

@@ -3,6 +3,7 @@
 import contextlib
 import datetime as dt
 import time
+from concurrent.futures import ThreadPoolExecutor
 from logging import WARNING
 
 import pytest
@@ -232,6 +233,27 @@ def test_a_healthy_shard_does_not_hide_the_dead_letters_of_another(metrics):
     report_shard(metrics.registry, "eu", mail=0)
 
     assert value("pragmatic_ddd_subscriber_paused", labels) == 0
+
+
+def test_a_direct_call_replaces_the_measurement_of_another_thread(metrics):
+    report_shard(metrics.registry, "eu", mail=2, removed=1)
+
+    with ThreadPoolExecutor() as pool:
+        pool.submit(report_shard, metrics.registry, "eu", mail=0).result()
+
+    text = metrics.exposition()[0].decode()
+    assert samples(text, "subscriber_backlog", state="failed") == [0]
+    assert samples(text, "outbox_subscriber_backlog", state="failed") == [0]
+
+
+def test_an_application_replaces_the_measurement_of_a_direct_call(tmp_path, metrics):
+    report_shard(metrics.registry, "eu", mail=2)
+
+    with database("sqlite", tmp_path) as engine:
+        app = an_app(engine, metrics=PrometheusMetrics(metrics.registry, outbox="eu"))
+        app.subscriber("mail")(_accept)
+        with app:
+            eventually(lambda: total(metrics, "subscriber_backlog", state="failed") == 0)
 
 
 def test_a_stopped_application_leaves_the_gauges_of_its_group_to_the_others(tmp_path, metrics):
