@@ -11,6 +11,7 @@ from pragmatic_ddd.application.events import ConfigurableTopicResolver
 from pragmatic_ddd.application.events.wire_format import DEAD_LETTER_SUFFIX
 from pragmatic_ddd.application.topic_setup import FaultyTopic, SetupResult, SetupStatus
 from pragmatic_ddd.domain import DomainEvent, Job
+from pragmatic_ddd.errors import PragmaticError
 from pragmatic_ddd_app.registry.subscriptions import Subscriptions
 from pragmatic_ddd_app.wiring.messaging import Messaging
 from pragmatic_ddd_orjson.java_format import JavaBroadcastFormat, JavaFormat
@@ -71,7 +72,11 @@ def own_topics(messaging: Messaging, subscriptions: Subscriptions) -> Iterator[s
     for event in messaging.routed:
         subscribers = subscriptions.of_event(event)
         addressees = [None, *(found.name for found in subscribers if not found.topics)]
-        for topic in messaging.topics((event.event_type, name) for name in addressees):
+        try:
+            topics = messaging.topics((event.event_type, name) for name in addressees)
+        except PragmaticError:  # a custom resolver need not know an event that is only received
+            continue
+        for topic in topics:
             is_in_foreign_format = bool(subscribers) and _has_foreign_format(topic, messaging)
             seems_received = is_in_foreign_format or issubclass(event, IntegrationEvent)
             if not seems_received or _is_certainly_sent(event, messaging, subscriptions):

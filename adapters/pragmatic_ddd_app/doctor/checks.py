@@ -33,6 +33,7 @@ from pragmatic_ddd.application.configuration.sources import keys_of
 from pragmatic_ddd.application.diagnosis import (
     Finding,
     MissingResource,
+    Note,
     Problem,
     Severity,
     counted,
@@ -159,7 +160,9 @@ class ApplicationChecks:
     def _with_details(self, result: CheckResult) -> CheckResult:
         """Add the facts that ``doctor`` prints although they are not problems."""
         if result.check == "consumer-lag" and self._lag:
-            return LagResult(check=result.check, findings=result.findings, topics=self._lag)
+            return LagResult(
+                check=result.check, findings=result.findings, notes=result.notes, topics=self._lag
+            )
         has_run = result.check == "subscribers" and result.skip_reason is None
         if has_run and (events := self.subscriptions.unsubscribed_events()):
             return SubscribersResult(
@@ -369,19 +372,30 @@ class ApplicationChecks:
         try:
             topics = self.subscriptions.topics(self.roles, published=False)
             self._lag, problems = measure_lag(lambda: manager.consumer_lag(topics), group)
-            if (positions := positions_of(manager)) is not None:
-                foreign = foreign_topics(self.messaging, self.subscriptions)
-                problems += expiry_problems(positions, group, topics, foreign)
-                problems += lost_position_problems(positions, topics, self._covered_since)
         except Exception as error:  # a custom event manager may raise anything
             if any(finding.check == "topics" for finding in self._broker_findings or ()):
                 raise CheckSkippedError("cannot read the lag: see topics") from error
             cause = without_passwords(describe_error(error))
             fix = "fix the cause of that error, or pass --skip consumer-lag"
             return [warning(f"cannot read the lag of group {group}: {cause}", fix)]
+        problems += self._position_problems(group, topics)
         if not (self._lag or problems):
             raise CheckSkippedError(f"the broker does not report it for group {group}")
         return problems
+
+    def _position_problems(self, group: str, topics: Collection[str]) -> Iterator[Problem]:
+        """Find expired messages and lost positions. Failing to do so must not hide the lag."""
+        try:
+            if (positions := positions_of(self.manager)) is not None:
+                foreign = foreign_topics(self.messaging, self.subscriptions)
+                yield from expiry_problems(positions, group, topics, foreign)
+                yield from lost_position_problems(positions, topics, self._covered_since)
+        except Exception as error:  # these checks need rights that the lag does not
+            cause = without_passwords(describe_error(error))
+            problem = f"cannot check the position of group {group}: {cause}"
+            if not self._lag:
+                raise CheckSkippedError(problem) from error
+            yield Note(problem, "fix the cause of that error, to find expired messages too")
 
     def _covered_since(self, topic: str) -> dt.datetime | None:
         """Compute what a worker would, without starting one; see ``Progress.covered_since``."""
