@@ -4,12 +4,10 @@ An event manager's ``diagnose`` cannot report it: that returns no notes, and doe
 topics the service only reads.
 """
 
-import contextlib
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, cast
 
 from pragmatic_ddd.application.diagnosis import Problem
-from pragmatic_ddd.errors import PragmaticError
 from pragmatic_ddd_app.registry.subscriptions import Subscriptions
 from pragmatic_ddd_app.topic_ownership import own_topics
 from pragmatic_ddd_app.wiring.messaging import Messaging
@@ -17,12 +15,15 @@ from pragmatic_ddd_app.wiring.messaging import Messaging
 if TYPE_CHECKING:
     from pragmatic_ddd_redis import RedisConfig
 
+_CONFIG_MODULE = "pragmatic_ddd_redis.config"
+
 
 def redis_capacity_problems(
     check: str, messaging: Messaging, subscriptions: Subscriptions
 ) -> Iterator[Problem]:
     """Return what belongs to this check, or nothing with another broker."""
-    if getattr(messaging.inspected, "config_prefix", None) != "redis":
+    # Not by config_prefix, which a program's own adapter may share. Redis may not be installed.
+    if all(base.__module__ != _CONFIG_MODULE for base in type(messaging.config).__mro__):
         return
     from pragmatic_ddd_redis import capacity  # an optional extra
 
@@ -30,6 +31,5 @@ def redis_capacity_problems(
     if check == "broker":
         yield from capacity.memory_problems(config)
     elif check == "topics":
-        with contextlib.suppress(PragmaticError):  # that check reports an event without a topic
-            topics = sorted(set(own_topics(messaging, subscriptions)))
-            yield from capacity.trimming_notes(config, topics)
+        topics = sorted(set(own_topics(messaging, subscriptions)))
+        yield from capacity.trimming_notes(config, topics)

@@ -29,6 +29,13 @@ class WithoutConfig(CustomBroker):
         raise AssertionError("it has no group")
 
 
+class OnRedisLists(CustomBroker):
+    config_prefix = "redis"
+
+    def diagnose(self, _topics):
+        return []
+
+
 @pytest.fixture
 def app(request, tmp_path, monkeypatch):
     router = Router()
@@ -66,6 +73,13 @@ def test_a_command_names_the_protocol(cli, command, code, missing):
     assert f"CustomBroker does not implement {missing}" in text
     assert "no broker" not in text
     assert actual_code == code
+
+
+@pytest.mark.parametrize("app", [OnRedisLists], indirect=True)
+def test_doctor_accepts_an_adapter_with_the_prefix_of_a_built_in_one(app):
+    statuses = {result.check: result.status for result in app.run_checks()}
+
+    assert statuses["broker"] == statuses["topics"] == "ok"
 
 
 @pytest.mark.usefixtures("app")
