@@ -111,7 +111,7 @@ def subscriber_json(status: SubscriberStatus) -> dict[str, object]:
         failing: The subscriber has 10 consecutive failures, has a dead letter and no success in the
             last minute, or has stalled.
         slow: The subscriber has held an aggregate for longer than
-            ``consumer.slow-handler-threshold``.
+            ``consumer.slow-handler-threshold``, and its lease has not expired.
         building: The subscriber is a read model that has not handled all past events.
         retrying: The subscriber has a retry, and no success in the last minute.
         throttled: The subscriber has events that wait for its rate limit.

@@ -223,6 +223,41 @@ def test_the_warning_names_a_slow_call_as_the_cause(shop, cli):
     assert result.code == 0, "a long call is valid, and looks the same"
 
 
+def test_an_expired_lease_is_not_a_slow_call(shop, cli):
+    shop.store.store(events("a1"))
+    claim(shop.store)
+    long_ago = dt.datetime.now(dt.UTC) - HOUR
+    change(shop.engine, TABLES.queues, claim_token=new_claim_token(long_ago), due_at=long_ago)
+    age_unfinished(shop.engine)
+
+    result = cli("status --check --database", shop.url)
+
+    assert f"{WARNING} Raise `concurrency` or `batch_size`, or run more workers." in result.out
+    status = status_of(shop.app)
+    assert [aggregate.is_expired for aggregate in status.held] == [True]
+    assert status.activity == "active"
+
+
+def test_an_older_expired_lease_does_not_hide_a_slow_call(shop):
+    now = dt.datetime.now(dt.UTC)
+    queues = TABLES.queues
+    shop.store.store(events("a1"))
+    claim(shop.store)
+    shop.store.store(events("b1"))
+    claim(shop.store)
+    expired_key = status_of(shop.app).held[0].queue_key
+    change(shop.engine, queues, claim_token=new_claim_token(now - 10 * A_MINUTE))
+    expired = {"claim_token": new_claim_token(now - HOUR), "due_at": now - HOUR}
+    change(shop.engine, queues, queues.c.queue_key == expired_key, **expired)
+
+    (status,) = [found for found in shop.app.subscribers.status(limit=1) if found.name == "ship"]
+
+    assert (status.activity, status.held_aggregates) == ("slow", 2)
+    path = f"/subscriber?subscriber=ship&consumer_group={status.group}"
+    page = text_of(visitor_of(shop.app).get(path))
+    assert "A handler has been running for 10 min" in page
+
+
 @pytest.mark.parametrize(
     ("interrupt", "code"),
     [
