@@ -27,12 +27,12 @@ def workload(*, quick: bool, **servers: str) -> Workload:
     return Workload(aggregates=200 if quick else 500, steps=2, **servers)
 
 
-def for_batches(single: Workload) -> Workload:
+def _for_batches(single: Workload) -> Workload:
     """Return a backlog that is long enough to time in batches."""
     return attrs.evolve(single, steps=10)
 
 
-def for_slow_handler(single: Workload) -> Workload:
+def _for_slow_handler(single: Workload) -> Workload:
     return attrs.evolve(single, steps=1, wait_seconds=SLOW_SECONDS)
 
 
@@ -42,7 +42,7 @@ def fast_handler(single: Workload, *, rounds: int, suffix: str = "") -> Findings
         variants = {
             "inbox": variant(stack, single, inbox=True),
             "single": variant(stack, single),
-            "batch_100": variant(stack, for_batches(single), batch_size=BATCH_SIZE),
+            "batch_100": variant(stack, _for_batches(single), batch_size=BATCH_SIZE),
         }
         measured = in_turn(variants, rounds=rounds)
     findings = Findings()
@@ -54,7 +54,7 @@ def fast_handler(single: Workload, *, rounds: int, suffix: str = "") -> Findings
 
 def slow_handler(single: Workload, *, rounds: int) -> Findings:
     """Measure a handler that waits. The inbox can use at most one thread per partition."""
-    slow = for_slow_handler(single)
+    slow = _for_slow_handler(single)
     with ExitStack() as stack:
         variants = {
             "inbox": variant(stack, slow, inbox=True, threads=PARTITIONS),

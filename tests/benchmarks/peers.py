@@ -4,8 +4,7 @@ Each library drains the same payloads and headers from its own table on the same
 in batches of 200, to a publisher that only appends to a list. A round is timed from the start of
 the relay until it has stopped after the last row. Then the order and the table are checked.
 
-That is the part ``outbox``. The other parts are in ``durable_peers.py``, ``whole_path/`` and
-``jobs/``.
+That is the part ``outbox``. The other parts are in ``whole_path/`` and ``jobs/``.
 """
 
 import argparse
@@ -28,7 +27,6 @@ from txoutbox.adapters.postgres import PostgresStorage
 
 from pragmatic_ddd.application.outbox import OutboxRelay
 from pragmatic_ddd.ports import OutboxMessage, Receipt
-from tests.benchmarks import durable_peers
 from tests.benchmarks.findings import Findings
 from tests.benchmarks.jobs import comparison as jobs
 from tests.benchmarks.measurement import Contender, in_turn
@@ -42,11 +40,10 @@ from tests.support.costs.publisher import NoPublisher
 _REPORT = Path("build/bench-peers.json")
 _PEERS = {
     "outbox": ("txoutbox", "faststream-outbox"),
-    "durable": ("faststream", "procrastinate"),
     "whole_path": ("procrastinate", "pgqueuer"),
     "jobs": ("celery", "oban", "pgqueuer", "procrastinate"),
 }
-_DEFAULT_PARTS = ("outbox", "durable", "whole_path")  # jobs needs Python 3.12
+_DEFAULT_PARTS = ("outbox", "whole_path")  # jobs needs Python 3.12
 _BATCH = 200
 _WARM_UP = 1_000
 _TIMEOUT_SECONDS = 120
@@ -89,7 +86,6 @@ def main() -> None:
     rows = 2_000 if arguments.quick else 20_000
     parts = {
         "outbox": lambda: measure(rows=rows, rounds=2 if arguments.quick else 3),
-        "durable": lambda: durable_peers.run(quick=arguments.quick),
         "whole_path": lambda: whole_path.run(
             quick=arguments.quick,
             contenders=arguments.contenders,

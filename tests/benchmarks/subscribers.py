@@ -153,7 +153,7 @@ class Rounds:
         return count / seconds
 
 
-def new_rounds(stack: ExitStack, workload: Workload, *, durable: bool = False) -> Rounds:
+def _new_rounds(stack: ExitStack, workload: Workload, *, durable: bool) -> Rounds:
     """Create a schema, a topic and its publisher, which last until the stack is closed."""
     engine = stack.enter_context(own_schema(workload.database))
     if workload.broker == "kafka":
@@ -175,7 +175,7 @@ def new_rounds(stack: ExitStack, workload: Workload, *, durable: bool = False) -
 def variant(stack: ExitStack, workload: Workload, *, threads: int = 1, **options: int) -> Contender:
     """Start an ``Application`` with these subscriber options. It is durable unless ``inbox``."""
     durable = not options.get("inbox")
-    rounds = new_rounds(stack, workload, durable=durable)
+    rounds = _new_rounds(stack, workload, durable=durable)
     app, metadata = application(
         rounds.effects.engine,
         durable=durable,

@@ -31,7 +31,6 @@ _READ_COUNTERS = "read counters"
 _PRELOADED = [
     __name__,  # the others need the peers' environment
     f"{__package__}.comparison",
-    "tests.benchmarks.durable_peers",
     "faststream_outbox",
 ]
 
