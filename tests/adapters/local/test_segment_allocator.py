@@ -6,13 +6,14 @@ import pytest
 
 from pragmatic_ddd.errors import IdAllocationError
 from pragmatic_ddd_local import InMemorySegmentAllocator
+from tests.support.forked import fork
 from tests.support.script import needs_fork
 
 
 @needs_fork
 def test_a_forked_child_raises_instead_of_repeating_ids() -> None:
     allocator = InMemorySegmentAllocator({"test": 1})
-    child = os.fork()
+    child = fork()
     if child == 0:
         try:
             allocator.allocate("test", size=1)

@@ -34,6 +34,7 @@ from tests.adapters.local.shop import (
     a_stored,
     failing,
 )
+from tests.support.forked import fork
 from tests.support.script import run_program
 
 AT_ONCE = dt.timedelta()
@@ -341,7 +342,6 @@ def a_child() -> Iterator[tuple[int, int]]:
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="this platform does not fork")
-@pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")
 def test_a_forked_process_cannot_publish_and_shuts_down_immediately() -> None:
     manager = a_manager()
     handled: list[int] = []
@@ -349,7 +349,7 @@ def test_a_forked_process_cannot_publish_and_shuts_down_immediately() -> None:
     message = a_stored(a_payment(7))
 
     with manager, a_child() as (reading, writing):
-        child = os.fork()
+        child = fork()
         if child == 0:
             answer = "published"
             try:

@@ -17,6 +17,7 @@ from pragmatic_ddd.testing.inbox_cache import InboxCacheContract
 from pragmatic_ddd_local import InMemoryInbox
 from pragmatic_ddd_redis.inbox_cache import RedisInboxCache
 from tests.support import servers
+from tests.support.forked import fork
 
 _A_MINUTE = dt.timedelta(minutes=1)
 
@@ -61,7 +62,7 @@ def test_entries_expire() -> None:
 def test_the_cache_works_in_a_forked_child_and_its_parent() -> None:
     cache = _cache(f"test-{secrets.token_hex(6)}")
     cache.note("ship", "1")
-    pid = os.fork()
+    pid = fork()
     if not pid:
         os._exit(0 if cache.is_known("ship", "1") and not cache.is_known("ship", "2") else 1)
 

@@ -33,6 +33,7 @@ from tests.adapters.sqlalchemy.sequences import (
     sqlite_allocator,  # noqa: F401  # a fixture
 )
 from tests.support.databases import postgresql_engine
+from tests.support.forked import fork
 from tests.support.script import needs_fork
 from tests.support.sqlalchemy.databases import EVERY_DATABASE
 
@@ -97,7 +98,7 @@ def test_a_forked_child_leaves_the_connections_of_its_parent_alone(
     pool = any_allocator.engine.pool
     assert isinstance(pool, sa.QueuePool)
     assert pool.checkedin() > 0
-    child = os.fork()
+    child = fork()
     if child == 0:
         inherited = any_allocator.engine.pool
         assert isinstance(inherited, sa.QueuePool)

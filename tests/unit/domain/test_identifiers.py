@@ -5,6 +5,7 @@ import uuid
 import pytest
 
 from pragmatic_ddd.domain.identifiers import uuid7, uuid7_text
+from tests.support.forked import fork
 
 
 def test_an_id_is_a_uuid_of_version_7() -> None:
@@ -45,7 +46,7 @@ def test_ids_made_in_the_same_instant_differ(monkeypatch: pytest.MonkeyPatch) ->
 def test_a_forked_process_makes_other_ids(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("time.time_ns", lambda: 1_700_000_000_000_000_000)
     reading, writing = os.pipe()
-    child = os.fork()
+    child = fork()
     if child == 0:
         os.write(writing, uuid7_text().encode())
         os._exit(0)

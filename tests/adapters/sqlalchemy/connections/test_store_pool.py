@@ -15,6 +15,7 @@ from pragmatic_ddd_sqlalchemy.connections import shrinking_pool, store_pool
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
 from pragmatic_ddd_sqlalchemy.primitives.event_loops import sleep
 from tests.support import servers
+from tests.support.forked import fork
 from tests.support.outbox_builders import DEADLINE, eventually
 
 pytestmark = pytest.mark.service("postgresql")
@@ -218,12 +219,11 @@ def test_a_store_without_pooled_connections_of_its_own_has_no_cleaner(make_pool,
     assert pool._cleaner is None
 
 
-@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_a_forked_child_closes_only_its_own_connections(make_pool, clock):
     pool = make_pool()
     parent_session = pool.run(session_id)
 
-    child = os.fork()
+    child = fork()
     if child == 0:
         try:
             signal.signal(signal.SIGALRM, signal.SIG_DFL)

@@ -20,6 +20,7 @@ from hypothesis import strategies as st
 from pragmatic_ddd.application.identifiers import SegmentIdGenerator, segments
 from pragmatic_ddd.errors import IdAllocationError, UnknownIdSequenceError
 from pragmatic_ddd.ports.identifiers import MAX_ID, IdSegment
+from tests.support.forked import fork
 from tests.support.script import needs_fork
 from tests.unit.application.identifiers.fakes import (
     AWAY,
@@ -360,7 +361,7 @@ def test_a_forked_child_does_not_inherit_reserved_ids() -> None:
     allocator = WatchedAllocator()
     ids = SegmentIdGenerator(allocator=allocator, sequence="test")
     _ids(ids, 3)
-    child = os.fork()
+    child = fork()
     if child == 0:
         allocator._memory._process = os.getpid()  # allow use in the child
         os._exit(ids.next_id() % 250)
@@ -376,7 +377,7 @@ def test_a_child_forked_while_a_thread_hands_out_ids_is_not_stuck() -> None:
     allocator = WatchedAllocator()
     ids = SegmentIdGenerator(allocator=allocator, sequence="test", segment_size=5)
     with ids._changed:  # the child inherits this lock in the held state
-        child = os.fork()
+        child = fork()
         if child == 0:
             allocator._memory._process = os.getpid()  # allow use in the child
             taking = threading.Thread(target=ids.next_id, daemon=True)
