@@ -131,6 +131,9 @@ class LostPositionTests(ABC):
     def age_deliveries(self, worker: Worker, *, purged: int) -> None:
         worker.age_deliveries(purged=purged)
 
+    def counts_deleted_messages(self) -> bool:
+        return True
+
     def worker_that_has_read(self, folder: Path, *days_ago: int) -> Worker:
         worker = Worker(Service(self.over, folder))
         self.create_topic(worker)
@@ -281,6 +284,8 @@ class ExpiryTests(LostPositionTests):
         assert set(worker.handled) == {4}
 
     def test_only_the_deletion_of_unread_messages_is_an_error_of_doctor(self, tmp_path) -> None:
+        if not self.counts_deleted_messages():
+            pytest.skip("this version of the broker does not count deleted messages")
         worker = self.worker_that_has_read(tmp_path, 0)
         app = worker.application()
         for number in (2, 3):

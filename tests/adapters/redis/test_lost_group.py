@@ -10,7 +10,7 @@ from pragmatic_ddd_redis.positions import RedisPositions
 from pragmatic_ddd_redis.topology import streams_of
 from tests.broker_suites.lost_positions import ExpiryTests, a_message, printed_commands
 from tests.support import servers
-from tests.support.shops.redis import a_client, an_event_manager, forget, unique
+from tests.support.shops.redis import a_client, an_event_manager, forget, major_version, unique
 
 pytestmark = pytest.mark.service("redis")
 
@@ -41,6 +41,10 @@ class TestRedis(ExpiryTests):
     over = "redis"
     settings_without_wait = {"redis.new-group-starts-at": "newest"}  # noqa: RUF012
 
+    def counts_deleted_messages(self):
+        with a_client() as client:
+            return major_version(client) >= 7
+
     def create_topic(self, worker):
         """The first entry creates it."""
 
@@ -51,7 +55,7 @@ class TestRedis(ExpiryTests):
             ((_, fields),) = client.xrange(draft)
             client.delete(draft)
             milliseconds = int((time.time() - days_ago * 86400) * 1000)
-            client.xadd(worker.topic, fields, id=f"{milliseconds}-*")
+            client.xadd(worker.topic, fields, id=f"{milliseconds}-{number}")
 
     def forget_position(self, worker):
         with a_client() as client:
@@ -68,7 +72,8 @@ class TestRedis(ExpiryTests):
 
     def delete_messages(self, worker, count):
         with a_client() as client:
-            added = client.xinfo_stream(worker.topic)["entries-added"]
+            ((last_id, _),) = client.xrevrange(worker.topic, count=1)
+            added = int(last_id.partition(b"-")[2])  # each id ends with its event's number
             client.xtrim(worker.topic, maxlen=added - count, approximate=False)
 
     def test_a_group_that_is_deleted_while_it_runs_is_not_created_again(self, tmp_path):

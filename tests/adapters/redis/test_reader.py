@@ -13,7 +13,7 @@ from pragmatic_ddd_redis.consumer import StreamSource
 from pragmatic_ddd_redis.dead_letter_writer import DeadLetterWriter
 from pragmatic_ddd_redis.messages import StreamEntry
 from pragmatic_ddd_redis.reader import CONSUMER, StreamLease, StreamReader
-from tests.support.shops.redis import a_config, connections, entries
+from tests.support.shops.redis import a_config, connections, entries, major_version
 
 pytestmark = pytest.mark.service("redis")
 
@@ -340,8 +340,12 @@ def test_a_deleted_pending_entry_is_detected(
 
     expire(client, reader)
     reader = a_taken_over_reader(reached, topic, group)
-    assert "1 entries of" in caplog.text
-    assert read_numbers(reader) == [b"2"]
+    fields = [entry.fields for entry in read_all(reader)]
+    if major_version(client) < 7:  # the takeover keeps the entry, and the consumer reports it
+        assert fields == [None, {b"n": b"2"}]
+    else:
+        assert "1 entries of" in caplog.text
+        assert fields == [{b"n": b"2"}]
 
 
 def test_wait_returns_when_an_entry_is_available(

@@ -100,3 +100,7 @@ def a_stored_event(**changes: Any) -> OutboxMessage:  # noqa: ANN401
         "headers": {},
     }
     return OutboxMessage(**{**fields, **changes})
+
+
+def major_version(client: "redis.Redis") -> int:
+    return int(str(client.info("server")["redis_version"]).partition(".")[0])
