@@ -38,7 +38,7 @@ define REQUIRE_PYTHON
 endef
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-console test test-changed test-extended test-all test-mysql coverage check format services services-install services-stop services-status e2e cdc model model-durable model-aggregates overlap once faults soak guards bench bench-peers docs reference lock wheel dist clean
+.PHONY: help setup demo demo-console test test-changed test-extended test-all test-mysql versions coverage check format services services-install services-stop services-status e2e cdc model model-durable model-aggregates overlap once faults soak guards bench bench-peers docs reference lock wheel dist clean
 
 help: ## Show this list
 	@sed -n 's/^\([a-z0-9-]*\):.*## \(.*\)/\1\t\2/p' Makefile | expand -t 18
@@ -71,6 +71,9 @@ test-all: $(READY) $(GRPC_READY) services ## Start the servers, run all tests in
 
 test-mysql: $(READY) ## Run the MariaDB tests on MySQL 8.4 (needs micromamba); QUICK=1, MYSQL=8.0
 	$(if $(MYSQL),PRAGMATIC_DDD_MYSQL_VERSION=$(MYSQL)) $(BIN)/python -m tests.tooling.on_mysql $(if $(QUICK),$(QUICK_MYSQL_TESTS))
+
+versions: $(READY) ## Run a slice of the tests on the oldest and newest servers (needs micromamba and Debian); PARTS="mysql redis-8.8"
+	$(BIN)/python -m tests.tooling.versions $(PARTS)
 
 coverage: $(TEST_READY) ## Show the lines and branches that `make test` does not reach; TESTS=tests/unit, CORES=1
 	$(QUICK_TESTS) $(TESTS) --cov
@@ -141,8 +144,8 @@ guards: $(READY) services ## Remove each guard from the code and check that its 
 bench: $(READY) $(GRPC_READY) services ## Run the benchmarks; QUICK=1, STRICT=1, PARTS="drain store"
 	$(BIN)/python -m tests.benchmarks $(if $(QUICK),--quick) $(if $(STRICT),--strict) $(PARTS)
 
-bench-peers: $(PEERS_READY) ## Compare the relay, durable subscribers and jobs with other libraries; QUICK=1, PARTS="outbox durable whole_path jobs"
-	$(PYTHON) tests/services start postgresql $(if $(filter durable,$(or $(PARTS),durable)),kafka) \
+bench-peers: $(PEERS_READY) ## Compare the relay, subscribers and jobs with other libraries; QUICK=1, PARTS="outbox whole_path jobs"
+	$(PYTHON) tests/services start postgresql \
 		$(if $(filter whole_path,$(or $(PARTS),whole_path)),$(foreach server,mariadb rocketmq,$(findstring $(server),$(or $(VARIANTS),$(server))))) \
 		$(if $(filter jobs,$(PARTS)),$(if $(filter mariadb_rocketmq,$(VARIANTS)),mariadb rocketmq))
 	PYTHONPATH=adapters $(PEERS)/bin/python -m tests.benchmarks.peers $(if $(QUICK),--quick) $(PARTS) \

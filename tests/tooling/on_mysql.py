@@ -27,7 +27,7 @@ _MIN_FREE_BYTES = 4 * 2**30
 def main(arguments: Sequence[str]) -> int:
     """Return pytest's exit code, or 1 if MySQL cannot be started."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the server is stopped
-    with tempfile.TemporaryDirectory(prefix="mysql-", dir=_in_memory()) as folder:
+    with tempfile.TemporaryDirectory(prefix="mysql-", dir=in_memory()) as folder:
         try:
             with disposable("mysql", Path(folder)) as mysql:
                 return _test(mysql.url, arguments)
@@ -36,7 +36,7 @@ def main(arguments: Sequence[str]) -> int:
             return 1
 
 
-def _in_memory() -> Path | None:
+def in_memory() -> Path | None:
     """Return a RAM-backed folder if possible: MySQL syncs to disk for every CREATE TABLE."""
     has_space = _MEMORY.is_dir() and shutil.disk_usage(_MEMORY).free >= _MIN_FREE_BYTES
     return _MEMORY if has_space else None
