@@ -72,9 +72,8 @@ class NatsEventManager(BrokerAdapter):
         try:
             (raw,) = await subscription.fetch(timeout=0.5)
         except TimeoutError:
-            await (
-                subscription.consumer_info()
-            )  # raises if the server is silent or the group is gone
+            # This raises if the server is silent or the group is gone.
+            await subscription.consumer_info()
             return []
         # A dead letter must not repeat the publisher's instructions to the server.
         all_headers = (raw.headers or {}).items()
