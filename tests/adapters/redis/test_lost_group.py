@@ -32,9 +32,10 @@ def test_an_old_backlog_in_one_stream_does_not_hide_a_loss_in_another(trimmed):
         client.xtrim(busy, maxlen=0, approximate=False)
 
         has_everything = RedisPositions(config).has_older_backlog(topic, dt.timedelta(days=1))
+        counts_trimmed_entries = major_version(client) >= 7
         forget(client, topic)
 
-    assert has_everything == (trimmed == "acknowledged")
+    assert has_everything == (trimmed == "acknowledged" and counts_trimmed_entries)
 
 
 class TestRedis(ExpiryTests):
