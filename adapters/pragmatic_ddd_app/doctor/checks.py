@@ -154,7 +154,7 @@ class ApplicationChecks:
             "consumer-lag": self._consumer_lag,
         }
         implied = () if self._asks_broker else ("topics", "consumer-lag")
-        results = self.database.run_with(checks, skip, implied)
+        results = self.database.run_with(checks, skip, _implied=implied)
         return [self._with_details(result) for result in results]
 
     def _with_details(self, result: CheckResult) -> CheckResult:

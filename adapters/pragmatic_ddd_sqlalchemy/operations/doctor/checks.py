@@ -157,11 +157,11 @@ class DatabaseChecks:
         return self.run_with({}, skip)
 
     def run_with(
-        self, others: Mapping[str, Check], skip: Collection[str], implied: Collection[str] = ()
+        self, others: Mapping[str, Check], skip: Collection[str], *, _implied: Collection[str] = ()
     ) -> list[CheckResult]:
         """Like ``run``, with an application's checks.
 
-        The ``implied`` checks are left out too, but that hides no finding of another check.
+        The ``_implied`` checks are left out too, but that hides no finding of another check.
 
         :meta private:
         """
@@ -193,7 +193,7 @@ class DatabaseChecks:
                 self.read(lambda _: ())
             return [
                 CheckResult(check=name, skip_reason="skipped on request")
-                if name in skip or name in implied
+                if name in skip or name in _implied
                 else self._result(name, checks.get(name, _needs_application), skip)
                 for name in CHECKS
             ]
