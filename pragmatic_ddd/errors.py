@@ -478,10 +478,7 @@ class EventDeserializationError(_EventFieldError):
         event_type: Stable name that the message carries.
         field: Path of the field, such as ``lines[2].price``; empty for the payload as a whole.
         reason: What was found and what was expected.
-        topic: The topic of a message with invalid attributes, if it is known; otherwise empty.
     """
-
-    topic: str = ""
 
     def __str__(self) -> str:
         if not self.event_type and not self.field:

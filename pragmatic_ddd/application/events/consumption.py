@@ -32,6 +32,7 @@ from pragmatic_ddd.application.events.wire_format import (
     ENVELOPE,
     Addressee,
     ReceivedEvent,
+    topic_of_invalid,
 )
 from pragmatic_ddd.application.inputs.arguments import safe_repr
 from pragmatic_ddd.application.logs.log_lines import error_text
@@ -251,7 +252,7 @@ class EventConsumption:
             topic = received.topic
             needs_decoder = not is_json(received.message.headers.get(PAYLOAD_TYPE) or JSON)
         except EventDeserializationError as error:
-            topic = error.topic
+            topic = topic_of_invalid(error)
         except (LookupError, TypeError, ValueError):  # from an adapter that only reads events
             pass
         if needs_decoder and (not topic or topic in self.formats):

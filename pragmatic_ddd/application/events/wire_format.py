@@ -117,6 +117,7 @@ MAX_ENVELOPE_BYTES: Final = 8 * 1024 * 1024
 
 _CONTENT_TYPE: Final = "application/cloudevents+json"
 
+_ERROR_TOPIC: Final = "_pragmatic_ddd_topic"
 _VERSION: Final = "1.0"
 _TRUE: Final = "true"
 _FALSE: Final = "false"
@@ -269,8 +270,14 @@ def received_event(
     except ValueError as error:
         field = f"attributes[{error.name!r}]" if isinstance(error, _InvalidAttributeError) else ""
         invalid = EventDeserializationError(attributes.get(TYPE, ""), field, f"{where}: {error}")
-        invalid.topic = topic
+        # Not a subclass, because a dead letter's reason starts with the name of the class.
+        setattr(invalid, _ERROR_TOPIC, topic)
         raise invalid from error
+
+
+def topic_of_invalid(error: EventDeserializationError) -> str:
+    """Return the topic of a message whose attributes ``received_event`` rejected, else empty."""
+    return getattr(error, _ERROR_TOPIC, "")
 
 
 def is_source(_: object, attribute: "attrs.Attribute[str]", value: object) -> None:
