@@ -300,12 +300,7 @@ class RocketMqEventManager(ConfiguredEventManager):
             return []
         return set_start_positions(remoting_client(self.config), group, topics, options)
 
-    @property
-    def internals(self) -> RocketMqPositions:
-        """The group's positions, for the library's own packages.
-
-        :meta private:
-        """
+    def _group_positions(self) -> RocketMqPositions:
         client = remoting_client(self.config)
         waits = not self._consumes_natively
         return RocketMqPositions(client, self.config.consumer_group, waits=waits)

@@ -227,12 +227,7 @@ class RocketMqGrpcEventManager(ConfiguredEventManager):
             raise ConfigurationError([problem])
         return client
 
-    @property
-    def internals(self) -> RocketMqPositions:
-        """The group's positions, for the library's own packages.
-
-        :meta private:
-        """
+    def _group_positions(self) -> RocketMqPositions:
         return RocketMqPositions(remoting_client(self.config), self.config.consumer_group)
 
     @property

@@ -8,6 +8,8 @@ from typing import Self
 
 import attrs
 
+from pragmatic_ddd.application.events.broker import BrokerInternals
+
 _logger = logging.getLogger(__name__)
 
 
@@ -54,7 +56,7 @@ class Unread:
 
 
 class GroupPositions(ABC):
-    """The ``internals`` of an event manager whose broker keeps a position for each group."""
+    """Reads the position of an event manager's group, if its broker keeps one for each group."""
 
     @abstractmethod
     def unread(self, topic: str) -> Unread:
@@ -75,7 +77,8 @@ class GroupPositions(ABC):
 def positions_of(manager: object) -> GroupPositions | None:
     """Return the positions of an event manager's group, if it can read them."""
     internals = getattr(manager, "internals", None)
-    return internals if isinstance(internals, GroupPositions) else None
+    positions = internals.positions() if isinstance(internals, BrokerInternals) else None
+    return positions if isinstance(positions, GroupPositions) else None
 
 
 def intact_topics(manager: object, topics: Iterable[str]) -> set[str]:

@@ -4,6 +4,7 @@ import types
 
 import pytest
 
+from pragmatic_ddd.application.events.broker import BrokerInternals
 from pragmatic_ddd.application.events.positions import (
     GroupPositions,
     QueuePosition,
@@ -11,6 +12,10 @@ from pragmatic_ddd.application.events.positions import (
     intact_topics,
 )
 from pragmatic_ddd.errors import InfrastructureError
+
+
+def a_manager(positions):
+    return types.SimpleNamespace(internals=BrokerInternals(None, lambda: positions))
 
 
 @pytest.mark.parametrize(
@@ -35,8 +40,8 @@ def test_nothing_is_known_without_a_position_or_after_an_error():
             raise InfrastructureError(topic)
 
     assert Unread.of([QueuePosition(None, range(9))]) == Unread.of([]) == Unread()
-    for internals in (Unreachable(), object(), None):
-        assert not intact_topics(types.SimpleNamespace(internals=internals), ["orders"])
+    for manager in (a_manager(Unreachable()), a_manager(None), object()):
+        assert not intact_topics(manager, ["orders"])
 
 
 def test_a_broker_that_has_failed_is_not_asked_about_further_topics():
@@ -49,5 +54,5 @@ def test_a_broker_that_has_failed_is_not_asked_about_further_topics():
                 raise InfrastructureError(topic)
             return Unread(is_kept=True)
 
-    assert intact_topics(types.SimpleNamespace(internals=Failing()), ["a", "b", "c"]) == {"a"}
+    assert intact_topics(a_manager(Failing()), ["a", "b", "c"]) == {"a"}
     assert asked == ["a", "b"]
