@@ -18,6 +18,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from unittest import mock
+from xml.etree import ElementTree as ET
 
 import redis
 import sqlalchemy as sa
@@ -50,10 +51,13 @@ _DATABASE_TESTS = (
     "tests/adapters/sqlalchemy/sagas",
     "tests/adapters/sqlalchemy/timers",
 )
+# The other runs use Redis 7.0, on which this test checks only that the setting is rejected.
+_SYNCED_TEST = "test_synced_durability_requires_waitaof_and_survives_power_loss"
 _REDIS_TESTS = (
     "tests/adapters/redis/test_consumer.py",
     "tests/adapters/redis/test_dead_letter_queue.py",
     "tests/adapters/redis/test_diagnosis.py",
+    f"tests/adapters/redis/test_durability.py::{_SYNCED_TEST}",
     "tests/adapters/redis/test_lag.py",
     "tests/adapters/redis/test_lost_group.py",
     "tests/adapters/redis/test_producer.py",
@@ -183,9 +187,23 @@ def _test(server: str) -> bool:
     # Many PostgreSQL variants are marked as slow only because CI runs them on MariaDB.
     markers = "" if server == "postgresql" else "not slow"
     files = _REDIS_TESTS if server == "redis" else _DATABASE_TESTS
-    command = [sys.executable, "-m", "pytest", "-q", "-k", " and ".join(keywords), "-m", markers]
+    return passes(["-k", " and ".join(keywords), "-m", markers, *files])
+
+
+def passes(arguments: Sequence[str]) -> bool:
+    """Run pytest. Its exit code is not enough, because that is also 0 if it skips every test."""
     variables = os.environ | WITHOUT_CA_BUNDLE | {"PRAGMATIC_DDD_SERVICES": "required"}
-    return subprocess.run([*command, *files], env=variables, check=False).returncode == 0
+    with tempfile.TemporaryDirectory(prefix="versions-") as folder:
+        report = Path(folder) / "report.xml"
+        command = [sys.executable, "-m", "pytest", "-q", f"--junit-xml={report}", *arguments]
+        if subprocess.run(command, env=variables, check=False).returncode:
+            return False
+        cases = list(ET.parse(report).iter("testcase"))
+    skipped = sum(case.find("skipped") is not None for case in cases)
+    passed = len(cases) - skipped
+    if passed <= skipped:
+        print(f"expected most tests to pass, got {passed} passed and {skipped} skipped", flush=True)
+    return passed > skipped
 
 
 def _service_of(server: str) -> str:
