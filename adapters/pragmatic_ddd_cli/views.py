@@ -124,7 +124,8 @@ def subscriber_json(status: SubscriberStatus) -> dict[str, object]:
         since, age_seconds: The time of the claim, and the time since then.
         slow: Whether the age exceeds ``consumer.slow-handler-threshold``. Without ``--app``, its
             default applies.
-        expired: Whether the holder has failed to renew its lease.
+        expired: Whether the holder has failed to renew its lease. On SQLite, that also happens
+            while a slow handler holds the write lock.
         suspect: Whether the event is suspected of crashing its worker.
     """
     return {

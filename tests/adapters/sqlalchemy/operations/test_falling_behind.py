@@ -223,6 +223,7 @@ def test_the_warning_names_a_slow_call_as_the_cause(shop, cli):
     assert result.code == 0, "a long call is valid, and looks the same"
 
 
+@on_every_database
 def test_an_expired_lease_is_not_a_slow_call(shop, cli):
     shop.store.store(events("a1"))
     claim(shop.store)
@@ -238,6 +239,7 @@ def test_an_expired_lease_is_not_a_slow_call(shop, cli):
     assert status.activity == "active"
 
 
+@on_every_database
 def test_an_older_expired_lease_does_not_hide_a_slow_call(shop):
     now = dt.datetime.now(dt.UTC)
     queues = TABLES.queues
