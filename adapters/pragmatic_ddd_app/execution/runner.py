@@ -1,7 +1,7 @@
 """Runs a command: once in its caller's transaction, or else with retries in its own."""
 
 import dataclasses
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import AsyncIterator, Callable, Collection, Iterator
 from types import CoroutineType, FunctionType
 from typing import cast
 
@@ -73,7 +73,7 @@ class CommandRunner:
         if attempts < 1:
             raise ValueError(f"attempts must be at least 1, got {attempts}")
         bound = [] if isinstance(function, FunctionType) else bound_aggregates(function)
-        execution = _Execution(context.sessions, self.outbox, checked, attempts, bound)
+        execution = _Execution(context.sessions, self.outbox, checked, values, attempts, bound)
         if not context.sessions.is_async:
             return execution.run()
         coroutine = cast("CoroutineType[object, object, object]", greenlet_spawn(execution.run))
@@ -86,6 +86,7 @@ class _Execution:
     sessions: Sessions
     outbox: sa.Table
     function: CommandFunction
+    values: tuple[object, ...]
     attempts: int
     bound: list[AggregateRoot]
 
@@ -118,7 +119,7 @@ class _Execution:
                 summary = self._reason_to_stop(work, attempt)
                 if not _is_conflict(error):
                     # Without a retry, a lost race keeps the error that callers already catch.
-                    if summary or not race.is_lost(error):
+                    if summary or not race.is_lost(error) or _holds_iterator(self.values):
                         raise
                 elif summary:
                     if not isinstance(error, ConcurrencyError):
@@ -169,8 +170,17 @@ def _is_conflict(error: Exception) -> bool:
     return is_retryable_conflict(error) or is_aborted_by_peer(error.__cause__)
 
 
+def _holds_iterator(values: tuple[object, ...]) -> bool:
+    """A retry would succeed without the items that the first attempt has taken from it."""
+    return any(isinstance(value, Iterator | AsyncIterator) for value in _values_in(values))
+
+
 def _aggregates_in(holder: object) -> Iterator[AggregateRoot]:
-    """Yield the aggregates in a value, also within collections, dataclasses and attrs classes."""
+    return (value for value in _values_in(holder) if isinstance(value, AggregateRoot))
+
+
+def _values_in(holder: object) -> Iterator[object]:
+    """Yield a value, and those within its collections, dataclasses and attrs classes."""
     pending = [holder]
     seen: dict[int, object] = {}
     while pending:
@@ -178,10 +188,11 @@ def _aggregates_in(holder: object) -> Iterator[AggregateRoot]:
         if id(value) in seen:
             continue
         seen[id(value)] = value
+        yield value
         cls = type(value)
         if isinstance(value, AggregateRoot):
-            yield value
-        elif isinstance(value, dict):
+            continue
+        if isinstance(value, dict):
             pending += value.values()
         elif isinstance(value, list | tuple | set | frozenset):
             pending += value

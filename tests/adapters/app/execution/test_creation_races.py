@@ -3,6 +3,7 @@
 import contextlib
 import contextvars
 import dataclasses
+import io
 
 import pytest
 import sqlalchemy as sa
@@ -97,6 +98,23 @@ def test_the_race_of_a_joined_command_retries_its_caller(bank):
 def test_the_last_attempt_raises_the_duplicate_key(bank):
     with pytest.raises(RefusedByDatabaseError):
         bank.execute(racing_deposit(bank, []), NEW_ID, attempts=1)
+
+
+@sync_only
+@pytest.mark.parametrize(
+    "make_source",
+    [lambda: iter([NEW_ID]), lambda: io.StringIO(f"{NEW_ID}\n")],
+    ids=["iterator", "file"],
+)
+def test_a_command_that_may_have_consumed_its_argument_is_not_retried(bank, make_source):
+    deposit_or_open = racing_deposit(bank, [])
+
+    def deposit_to_all(command, work):
+        for account_id in command["ids"]:
+            deposit_or_open(int(account_id), work)
+
+    with pytest.raises(RefusedByDatabaseError):
+        bank.execute(deposit_to_all, {"ids": make_source()})
 
 
 def add_without_looking(bank, work):
