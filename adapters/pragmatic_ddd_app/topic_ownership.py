@@ -11,7 +11,6 @@ from pragmatic_ddd.application.events import ConfigurableTopicResolver
 from pragmatic_ddd.application.events.wire_format import DEAD_LETTER_SUFFIX
 from pragmatic_ddd.application.topic_setup import FaultyTopic, SetupResult, SetupStatus
 from pragmatic_ddd.domain import DomainEvent, Job
-from pragmatic_ddd.errors import PragmaticError
 from pragmatic_ddd_app.registry.subscriptions import Subscriptions
 from pragmatic_ddd_app.wiring.messaging import Messaging
 from pragmatic_ddd_orjson.java_format import JavaBroadcastFormat, JavaFormat
@@ -74,7 +73,7 @@ def own_topics(messaging: Messaging, subscriptions: Subscriptions) -> Iterator[s
         addressees = [None, *(found.name for found in subscribers if not found.topics)]
         try:
             topics = messaging.topics((event.event_type, name) for name in addressees)
-        except PragmaticError:  # a custom resolver need not know an event that is only received
+        except Exception:  # noqa: BLE001, S112  # a resolver need not know a route that is unused
             continue
         for topic in topics:
             is_in_foreign_format = bool(subscribers) and _has_foreign_format(topic, messaging)

@@ -1,4 +1,4 @@
-"""A program's own topic resolver need not know the events that the service only receives."""
+"""A program's own topic resolver need not know the routes that its process never uses."""
 
 import pytest
 
@@ -23,3 +23,16 @@ def test_a_worker_starts_whatever_the_resolver_raises(shop):
         shop.drain(app)
 
     assert shop.handled["ledger"] == ["a1"]
+
+
+def test_doctor_of_a_writer_needs_no_topics_for_subscribers(shop):
+    class WithoutSubscribers:
+        def resolve(self, event_type, *, subscriber=None):
+            return {None: shop.topic}[subscriber]
+
+    shop.subscribers = {"ledger": [Step]}
+    app = shop.app(topic=WithoutSubscribers(), roles="write")
+
+    topics = next(result for result in app.run_checks() if result.check == "topics")
+
+    assert (topics.skip_reason, list(topics.findings)) == (None, [])
