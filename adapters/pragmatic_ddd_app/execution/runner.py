@@ -1,6 +1,8 @@
 """Runs a command: once in its caller's transaction, or else with retries in its own."""
 
 import dataclasses
+import io
+import itertools
 from collections.abc import AsyncIterator, Callable, Collection, Iterator
 from types import CoroutineType, FunctionType
 from typing import cast
@@ -10,6 +12,7 @@ import sqlalchemy as sa
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.util import greenlet_spawn
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.inputs.arguments import safe_repr
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.errors import CommitOutcomeUnknownError, ConcurrencyError
@@ -38,6 +41,8 @@ from pragmatic_ddd_sqlalchemy.transactions import back_off
 # A whole command takes longer than the statements for which ``back_off`` is tuned.
 _SKIPPED_BACKOFF_STEPS = 2
 _LAST_BACKOFF_STEP = 9  # up to a second
+
+_misuse = MisuseLog(__name__)
 
 
 @attrs.define(eq=False)
@@ -119,7 +124,7 @@ class _Execution:
                 summary = self._reason_to_stop(work, attempt)
                 if not _is_conflict(error):
                     # Without a retry, a lost race keeps the error that callers already catch.
-                    if summary or not race.is_lost(error) or _holds_iterator(self.values):
+                    if summary or not race.is_lost(error) or self._iterator() is not None:
                         raise
                 elif summary:
                     if not isinstance(error, ConcurrencyError):
@@ -131,8 +136,22 @@ class _Execution:
                 return result
             finally:
                 stop_watching()
+            self._warn_of_iterator()
             back_off(min(attempt + _SKIPPED_BACKOFF_STEPS, _LAST_BACKOFF_STEP))
             attempt += 1
+
+    def _iterator(self) -> object | None:
+        return next(filter(_is_consumed_by_reading, _values_in(self.values)), None)
+
+    def _warn_of_iterator(self) -> None:
+        """Only warn, because the command may rewind its file, or may not have read it yet."""
+        if (iterator := self._iterator()) is not None:
+            _misuse.once("iterator-in-retry").warn(
+                "command %r is retried with the same iterator, of type %s, so it misses the items "
+                "that an earlier attempt has read: pass a list or the file's content instead",
+                self.function.name,
+                type(iterator).__name__,
+            )
 
     def _reason_to_stop(self, work: SqlAlchemyUnitOfWork, attempt: int) -> str | None:
         if cast("OutboxSession", work.session).outbox_work.earlier_changes.were_found:
@@ -170,9 +189,12 @@ def _is_conflict(error: Exception) -> bool:
     return is_retryable_conflict(error) or is_aborted_by_peer(error.__cause__)
 
 
-def _holds_iterator(values: tuple[object, ...]) -> bool:
-    """A retry would succeed without the items that the first attempt has taken from it."""
-    return any(isinstance(value, Iterator | AsyncIterator) for value in _values_in(values))
+def _is_consumed_by_reading(value: object) -> bool:
+    if isinstance(value, io.IOBase):
+        return value.closed or value.readable()
+    # An endless generator of ids has no last item that a retry could miss.
+    is_endless = isinstance(value, itertools.count | itertools.cycle)
+    return isinstance(value, Iterator | AsyncIterator) and not is_endless
 
 
 def _aggregates_in(holder: object) -> Iterator[AggregateRoot]:
