@@ -97,7 +97,9 @@ def test_two_replicas_give_no_warning(two_brokers):
     created = shop.create("created", replication=2)
 
     assert shop.findings() == []
-    assert set(created + shop.create("exists")) == {"partitions: 2, replication: 2"}
+    assert set(created) == {"partitions: 2, replication: 2"}
+    # A broker that does not list a new topic yet leads to "created by another client".
+    assert holds(lambda: shop.create("exists") == created, _DEADLINE)
 
 
 @pytest.mark.slow
