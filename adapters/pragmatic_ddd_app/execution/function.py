@@ -32,6 +32,7 @@ class CommandFunction:
 
     Attributes:
         name: The function's name, for messages.
+        original: The function that was passed to ``execute``.
         session_class: The class with which its session parameter is annotated, if it has one.
 
     Raises:
@@ -53,7 +54,7 @@ class CommandFunction:
             )
         named = getattr(function, "func", function)  # a partial has no name
         self.name: str = getattr(named, "__name__", type(named).__name__)
-        self._function: Callable[..., object] = function
+        self.original: Callable[..., object] = function
         self._is_async = context.sessions.is_async
         self._values = values
         if keywords:
@@ -85,14 +86,14 @@ class CommandFunction:
         except AttributeError as error:
             # It may have used its only value as the unit of work; see ValueParameters.check.
             if len(self._values) == 1 and error.name and error.obj is self._values[0]:
-                expected = ValueParameters(self.name, self._function, 1)
+                expected = ValueParameters(self.name, self.original, 1)
                 if expected.is_transaction_filled:
                     raise expected.error() from error
             raise
         except TypeError as error:
             # A wrapper that takes only *args is passed no session and no service.
-            advice = decorator_advice(self._function)
-            if advice and "() missing " in str(error) and _takes_any_arguments(self._function):
+            advice = decorator_advice(self.original)
+            if advice and "() missing " in str(error) and _takes_any_arguments(self.original):
                 error.add_note(f"command {self.name!r} lacks an argument{advice}")
             raise
 
@@ -135,15 +136,15 @@ class CommandFunction:
     def _checked_parameters(self) -> list[Parameter]:
         self._check_signature()
         count = len(self._values)
-        expected = ValueParameters(self.name, self._function, count)
+        expected = ValueParameters(self.name, self.original, count)
         expected.check()
-        parameters = command_parameters(self.name, self._function, count, expected.fix)
+        parameters = command_parameters(self.name, self.original, count, expected.fix)
         for parameter in parameters:
             self._check_fits_engine(parameter)
         return parameters
 
     def _check_signature(self) -> None:
-        function = self._function
+        function = self.original
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise self._error("must not be a generator: remove yield")
         if (is_async(function) or is_async(inspect.unwrap(function))) != self._is_async:
@@ -166,7 +167,7 @@ class CommandFunction:
         lacks_id = any(
             isinstance(added, AggregateRoot) and id_of(added) is None for added in session.new
         )
-        if lacks_id and _promises_value(self._function):
+        if lacks_id and _promises_value(self.original):
             raise self._error(
                 "returned None despite its annotation. A generated id is None until the flush: "
                 "return the aggregate, or flush the session first"

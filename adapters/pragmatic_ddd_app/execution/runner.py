@@ -1,9 +1,7 @@
 """Runs a command: once in its caller's transaction, or else with retries in its own."""
 
 import dataclasses
-import io
-import itertools
-from collections.abc import AsyncIterator, Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from types import CoroutineType, FunctionType
 from typing import cast
 
@@ -141,7 +139,10 @@ class _Execution:
             attempt += 1
 
     def _iterator(self) -> object | None:
-        return next(filter(_is_consumed_by_reading, _values_in(self.values)), None)
+        # A program whose commands never conflict need not load this module.
+        from pragmatic_ddd_app.execution.iterators import find_iterator
+
+        return find_iterator(self.function.original, _values_in(self.values))
 
     def _warn_of_iterator(self) -> None:
         """Only warn, because the command may rewind its file, or may not have read it yet."""
@@ -187,14 +188,6 @@ def _may_be_committed(error: Exception, work: SqlAlchemyUnitOfWork) -> bool:
 
 def _is_conflict(error: Exception) -> bool:
     return is_retryable_conflict(error) or is_aborted_by_peer(error.__cause__)
-
-
-def _is_consumed_by_reading(value: object) -> bool:
-    if isinstance(value, io.IOBase):
-        return value.closed or value.readable()
-    # An endless generator of ids has no last item that a retry could miss.
-    is_endless = isinstance(value, itertools.count | itertools.cycle)
-    return isinstance(value, Iterator | AsyncIterator) and not is_endless
 
 
 def _aggregates_in(holder: object) -> Iterator[AggregateRoot]:

@@ -8,7 +8,9 @@ import io
 import pytest
 import sqlalchemy as sa
 from sqlalchemy import orm
+from starlette.datastructures import UploadFile
 
+from pragmatic_ddd import IUnitOfWork
 from pragmatic_ddd.errors import AggregateNotFoundError
 from pragmatic_ddd_app import AggregateRoot, Versioned
 from pragmatic_ddd_sqlalchemy import Repository
@@ -115,6 +117,19 @@ def test_a_command_that_may_have_consumed_its_argument_is_not_retried(bank, make
 
     with pytest.raises(RefusedByDatabaseError):
         bank.execute(deposit_to_all, {"ids": make_source()})
+
+
+@sync_only
+def test_a_command_that_may_have_read_an_upload_in_its_closure_is_not_retried(bank):
+    deposit_or_open = racing_deposit(bank, [])
+    upload = UploadFile(io.BytesIO(b"%d" % NEW_ID))
+
+    def deposit_to_uploaded_id(work: IUnitOfWork):
+        for account_id in upload.file:
+            deposit_or_open(int(account_id), work)
+
+    with pytest.raises(RefusedByDatabaseError):
+        bank.app.execute(deposit_to_uploaded_id)
 
 
 def add_without_looking(bank, work):
