@@ -138,7 +138,8 @@ def test_a_copy_takes_along_the_earlier_events_of_its_aggregate_only(stopped):
 
 def test_the_search_for_a_backlog_follows_it_and_ends_before_older_rows(stopped, monkeypatch):
     monkeypatch.setattr(missed_events, "_RECEIVED_ROWS", 2, raising=False)
-    for label in ("c1", "c2", "c3", "c4"):  # the rows of one batch can have the same time
+    # If a step ends exactly at b1, the next one includes it again, so up to four of these are read.
+    for label in ("c1", "c2", "c3", "c4", "c5"):  # the rows of one batch can have the same time
         stopped.send(label)
     stopped.work()
     _fall_behind(stopped, "b1 b2 b3 b4 b5")
