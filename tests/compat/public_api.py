@@ -62,7 +62,9 @@ def _reachable_blocks(root, named_paths):
     seen = {id(value) for _, value in routes}
     for path, value in routes:
         if attributes := _attributes(value):
-            yield _block([path], attributes)
+            # Each block is checked alone, and an abstract method that it omits counts as new.
+            abstract = [line for line in members(value) if line.startswith(_ABSTRACT)]
+            yield _block([path], abstract + attributes)
 
     exported = _exported_operations(root)
     # The list grows while it is walked, so each class gets its shortest route.
