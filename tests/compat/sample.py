@@ -25,6 +25,7 @@ RELEASES = (
     "0.8.0",
     "0.9.0",
     "1.0.0rc1",
+    "1.0.0rc2",
 )
 HEADERS = {
     "correlation-id": "checkout-7",

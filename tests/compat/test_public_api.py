@@ -36,6 +36,7 @@ def test_released_names_and_signatures_still_work(release):
         "0.8.0": 5,
         "0.9.0": 25,
         "1.0.0rc1": 1,
+        "1.0.0rc2": 15,
     }
     assert len(blocks) > minimum_blocks[release]
     assert problems == _CHANGED_BY_A_LATER_RELEASE.get(release, [])
