@@ -167,7 +167,9 @@ def test_a_drivers_error_in_a_checkout_listener_is_still_an_outage(database):
 @pytest.mark.parametrize("error_class", [SuspendedError, PermissionError])
 @pytest.mark.parametrize("hook", ["checkout", "engine_connect", "begin"])
 def test_a_listener_fails_a_handlers_attempt(new_engine, database, hook, error_class):
-    engine = new_engine()
+    # If an `engine_connect` listener raises, SQLAlchemy returns the connection only when the error
+    # is freed. The captured log keeps the error until after a pool would have been disposed.
+    engine = new_engine(poolclass=sa.NullPool)
     app = an_app(engine)
     suspended_calls = []
 
