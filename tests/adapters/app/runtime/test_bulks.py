@@ -227,8 +227,14 @@ def test_the_relay_sends_a_bulk_in_batches_before_the_shutdown_ends(
         commit(app, *bulk("order", 200))
         assert not eager_of(app)._threads
 
-    claims = "SELECT status, count(*) FROM outbox_message GROUP BY status, claim_token"
-    assert rows(database, claims) == [("SENT", 50)] * 4
+    assert not rows(database, _UNSENT)
+    claims = rows(database, "SELECT count(*) FROM outbox_message GROUP BY claim_token")
+    sizes = sorted(size for (size,) in claims)
+    # The relay's first claim can overlap the commit. On MariaDB, it then skips the rows that are
+    # still locked and takes the rest, which splits one batch in two.
+    assert sizes[-3:] == [50] * 3
+    assert len(sizes) <= 5
+    assert sum(sizes[:-3]) == 50
 
 
 def test_the_shutdown_waits_for_the_part_of_a_bulk_that_an_earlier_commit_holds_back(
