@@ -155,11 +155,13 @@ class Shop:
 
     @contextlib.asynccontextmanager
     async def running(self):
-        async with self.app:
-            yield
-        await self.empty_pool()
-        for pool in self.old_pools:  # a connection that was in use has returned to it
-            await greenlet_spawn(pool.dispose)
+        try:
+            async with self.app:
+                yield
+        finally:  # a connection left open would fail a later test
+            await self.empty_pool()
+            for pool in self.old_pools:  # a connection that was in use has returned to it
+                await greenlet_spawn(pool.dispose)
 
     async def empty_pool(self):
         self.old_pools.append(self.engine.pool)
@@ -240,8 +242,10 @@ def test_no_outage_keeps_repeating_side_effects(hook, tokens, admin, caplog):
 
         shop.on_call = fail
         labels.append("z1")
+        # The rotation also logs this, if the library needed another connection at that time.
+        earlier_length = len(caplog.text)
         write(f"z1 {next_labels()}")
-        await until(lambda: "'call' will record its result later" in caplog.text)
+        await until(lambda: "'call' will record its result later" in caplog.text[earlier_length:])
         await shop.empty_pool()
         with pytest.raises(TokenError) as caught:
             await shop.place("x2")
