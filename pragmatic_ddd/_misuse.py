@@ -4,11 +4,12 @@ Users filter by their codes, so a code never changes. warning_codes.toml describ
 """
 
 import copy
-import logging
 import math
 import time
 from collections.abc import Hashable, Mapping
 from typing import NamedTuple, Self
+
+from pragmatic_ddd._loggers import get_logger
 
 _MAX_SUBJECTS = 10_000  # a subject can come from a message
 
@@ -16,8 +17,8 @@ _MAX_SUBJECTS = 10_000  # a subject can come from a message
 class MisuseLog:
     """Thread-safe. ``once`` is per process for a module's log, and per owner for a scoped one."""
 
-    def __init__(self, logger_name: str) -> None:
-        self.logger = logging.getLogger(logger_name)
+    def __init__(self, module: str) -> None:
+        self.logger = get_logger(module)
         self.logged_at: dict[Hashable, list[float]] = {}
 
     def scoped(self, scope: Self | None = None) -> Self:

@@ -10,12 +10,12 @@ about an old Debezium sees only the newest version on the Connect worker that re
 
 import contextlib
 import functools
-import logging
 import threading
 from collections.abc import Iterator, Mapping, Sequence
 
 import attrs
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.background.process import reset_in_child
 from pragmatic_ddd.application.diagnosis import Finding, Problem, Severity, problem_of, warning
@@ -62,7 +62,7 @@ from pragmatic_ddd_kafka.topic_setup import create_single_partition_topics
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.connections.untraced import untraced
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 _misuse = MisuseLog(__name__)
 
 _CHECK_SETTINGS = "check the cdc.* settings, and that Kafka and Kafka Connect are running"

@@ -8,19 +8,19 @@ has a topic for such messages. So where there is another slot, the connector emi
 Other readers of the outbox's changes see these rows, whose event type is ``cdc heartbeat``.
 """
 
-import logging
 import math
 import time
 import uuid
 
 import attrs
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd_cdc.transaction_log import TableName, write
 from pragmatic_ddd_cdc.transforms import HEARTBEAT_TYPE
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 HAS_OTHER_SLOT = (
     "EXISTS (SELECT FROM pg_replication_slots "

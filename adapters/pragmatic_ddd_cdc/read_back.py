@@ -17,13 +17,13 @@ confirm it.
 
 import contextlib
 import datetime as dt
-import logging
 import math
 import time
 from collections.abc import Callable, Mapping, Sequence
 
 import attrs
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.metrics import report_skipped
 from pragmatic_ddd.ports import IEventMetrics
@@ -32,7 +32,7 @@ from pragmatic_ddd_cdc.transaction_log import listed
 from pragmatic_ddd_cdc.transforms import routed_topic, routes_of
 from pragmatic_ddd_sqlalchemy.store.cdc import CdcRows, WaitingRow
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 _misuse = MisuseLog(__name__)
 
 UNVERIFIED = (

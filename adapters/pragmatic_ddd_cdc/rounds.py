@@ -2,10 +2,10 @@
 
 import contextlib
 import functools
-import logging
 
 import attrs
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.ports import IEventMetrics
 from pragmatic_ddd_cdc.confirmation import Confirmations
 from pragmatic_ddd_cdc.errors import CdcError
@@ -19,7 +19,7 @@ from pragmatic_ddd_cdc.transaction_log import ITransactionLog, LogState
 from pragmatic_ddd_cdc.transforms import routes_heartbeats
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 
 @attrs.define(eq=False, slots=False)

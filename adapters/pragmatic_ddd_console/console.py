@@ -1,7 +1,6 @@
 """The ASGI application: every request passes the security checks before it reaches a page."""
 
 import importlib.resources
-import logging
 from collections.abc import Iterable
 from http import HTTPStatus
 from pathlib import PurePath
@@ -13,6 +12,7 @@ from starlette.responses import Response
 from starlette.routing import Router
 from starlette.types import Receive, Scope, Send
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.application.inputs.arguments import check_type, safe_repr
 from pragmatic_ddd.errors import PragmaticError
 from pragmatic_ddd_app import Application
@@ -41,7 +41,7 @@ from pragmatic_ddd_sqlalchemy.operations import (
     TimerOperations,
 )
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 _STATIC = {"console.css": "text/css", "icon.svg": "image/svg+xml"}
 

@@ -30,7 +30,7 @@ from pragmatic_ddd_sqlalchemy.operations import (
     group_by_error,
 )
 
-_audit = logging.getLogger("pragmatic_ddd_console.audit")
+_audit = logging.getLogger("pragmatic_ddd.console.audit")
 
 MAX_REASON_LENGTH = 500
 _MAX_LETTERS = 5000

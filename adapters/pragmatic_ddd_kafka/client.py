@@ -21,14 +21,15 @@ import attrs
 from confluent_kafka import KafkaError, KafkaException
 from confluent_kafka.admin import AdminClient
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.domain.callables import check_synchronous
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_kafka.config import ALL, KafkaConfig, extra_settings
 from pragmatic_ddd_kafka.errors import KafkaStartError
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
-_client_logger = logging.getLogger("pragmatic_ddd_kafka.librdkafka")
+_client_logger = logging.getLogger("pragmatic_ddd.kafka.librdkafka")
 
 # These log facilities flood the log during an outage, or duplicate the error callback.
 _REDUNDANT_FACILITIES = frozenset({"FAIL", "ERROR", "REQTMOUT", "GETPID", "MAXPOLL", "FATAL"})

@@ -11,9 +11,10 @@ from collections.abc import Iterable, Mapping, Sequence
 import attrs
 from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd_kafka.messages import PartitionId, ReceivedRecord
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 _INTERVAL_SECONDS = 1.0
 _BACKOFF_SECONDS = 0.5

@@ -11,7 +11,6 @@ therefore resends each rejected record in a batch of its own.
 
 import datetime as dt
 import enum
-import logging
 import threading
 import time
 from collections.abc import Sequence
@@ -20,6 +19,7 @@ from functools import partial
 import attrs
 from confluent_kafka import KafkaError, KafkaException, Message, Producer
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_kafka.client import ClientErrors, Properties, one_by_one
 from pragmatic_ddd_kafka.errors import (
@@ -34,7 +34,7 @@ from pragmatic_ddd_kafka.errors import (
 )
 from pragmatic_ddd_kafka.messages import OutgoingRecord, RecordLocation
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 Result = RecordLocation | KafkaError
 

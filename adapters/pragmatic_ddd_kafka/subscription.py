@@ -3,7 +3,6 @@
 Kafka accepts a reset of offsets only while the group has no member.
 """
 
-import logging
 import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
@@ -12,11 +11,12 @@ from typing import Final
 import attrs
 from confluent_kafka import Consumer, KafkaException
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.application.consumer.lost_position import LostPositionError
 from pragmatic_ddd.errors import SourceUnavailableError
 from pragmatic_ddd_kafka.lost_offsets import OffsetCheck
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 _PROBE_SECONDS: Final = 1.0  # a start does not wait for a cluster that is down
 _FRESH_SECONDS: Final = 60.0  # spares the assignments of a start or a deploy another check

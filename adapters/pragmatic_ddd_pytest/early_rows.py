@@ -4,17 +4,16 @@ The tables cannot tell such a row from those of other tests and processes, which
 on purpose. So only the application's latest inserts are checked, and most tests need no query.
 """
 
-import logging
-
 import sqlalchemy as sa
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.ports import OutboxStatus
 from pragmatic_ddd_app.wiring.outbox import Wiring
 from pragmatic_ddd_pytest.rows import RecordedRows
 from pragmatic_ddd_sqlalchemy.store.latest_insert import LatestInsert
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 _misuse = MisuseLog(__name__)
 
 

@@ -7,7 +7,6 @@ tests and processes are never read, so the tables need not exist when a test beg
 import asyncio
 import contextlib
 import datetime as dt
-import logging
 from collections.abc import Callable, Iterator, Sequence
 from typing import TypeVar
 from weakref import WeakSet
@@ -16,6 +15,7 @@ import attrs
 import sqlalchemy as sa
 from sqlalchemy.util import greenlet_spawn
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports import (
     OutboxMessage,
@@ -37,7 +37,7 @@ from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener, rem
 from pragmatic_ddd_sqlalchemy.primitives.event_loops import running_loop
 from pragmatic_ddd_sqlalchemy.store.internals import IInserter
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 T = TypeVar("T")
 

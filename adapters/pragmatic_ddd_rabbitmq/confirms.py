@@ -12,7 +12,6 @@ A confirmation that arrives after its timeout is kept for the retry, which then 
 
 import datetime as dt
 import itertools
-import logging
 import math
 import threading
 import time
@@ -22,6 +21,7 @@ from typing import Any, Final
 
 import attrs
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd_rabbitmq.client import BrokerLink
 from pragmatic_ddd_rabbitmq.errors import (
     LinkLostError,
@@ -34,7 +34,7 @@ from pragmatic_ddd_rabbitmq.errors import (
 from pragmatic_ddd_rabbitmq.messages import Identity, OutgoingMessage, identity_of, publish_content
 from pragmatic_ddd_rabbitmq.transport import AmqpChannel
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 _MAX_LATE_CONFIRMATIONS: Final = 10_000
 _LATE_SECONDS: Final = 600.0  # covers the outbox's backoff; a later replay is sent again

@@ -10,7 +10,6 @@ consumer, so one aggregate would be handled in two processes.
 
 import datetime as dt
 import functools
-import logging
 import time
 from collections import deque
 from collections.abc import Sequence
@@ -18,6 +17,7 @@ from typing import Any, Final
 
 import attrs
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.consumer.engine import ConsumerEngine
 from pragmatic_ddd.application.consumer.processing import MessageProcessor
@@ -44,7 +44,7 @@ from pragmatic_ddd_rabbitmq.messages import ReceivedMessage, as_foreign, event_o
 from pragmatic_ddd_rabbitmq.preparation import GroupPreparation
 from pragmatic_ddd_rabbitmq.topology import GroupTopology, TopologyMode, delivery_limit_policy
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 _misuse = MisuseLog(__name__)
 
 _CLOSE_SECONDS: Final = 2.0

@@ -12,7 +12,6 @@ redriven copy does not see them, because it has another key.
 
 import contextlib
 import hashlib
-import logging
 import threading
 import time
 from collections.abc import Iterator
@@ -21,13 +20,14 @@ from typing import Final
 import attrs
 from amqp.exceptions import AccessRefused
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.application.diagnosis import Finding, Severity
 from pragmatic_ddd_rabbitmq.client import BrokerLink, Connector
 from pragmatic_ddd_rabbitmq.errors import ACCESS_REFUSED, LinkLostError
 from pragmatic_ddd_rabbitmq.topology import exists, spare_channel
 from pragmatic_ddd_rabbitmq.transport import AmqpChannel
 
-_logger = logging.getLogger("pragmatic_ddd_rabbitmq.consumer")
+_logger = get_logger(__name__)
 
 # One marker may be left by an unrelated kill, or belong to an attempt that runs in another process.
 MAX_CRASHES: Final = 2

@@ -23,7 +23,7 @@ from pragmatic_ddd_rabbitmq.topology import (
     is_name_clash,
 )
 
-_misuse = MisuseLog("pragmatic_ddd_rabbitmq.consumer")
+_misuse = MisuseLog(__name__)
 
 _FIRST_WITH_SAFE_QUORUM_QUEUES: Final = (3, 10)
 _HINTS: Final = {

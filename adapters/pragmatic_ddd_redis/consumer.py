@@ -8,11 +8,11 @@ import contextlib
 import datetime as dt
 import functools
 import itertools
-import logging
 from collections.abc import Callable, Iterator, Sequence
 
 import attrs
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.errors import SourceUnavailableError
 from pragmatic_ddd.ports.consumer import Failure, ILanes, InboundMessage
 from pragmatic_ddd_redis.dead_letter_writer import DeadLetterWriter
@@ -21,7 +21,7 @@ from pragmatic_ddd_redis.errors import CommandError, NoReplyError, NotSentError,
 from pragmatic_ddd_redis.messages import StreamEntry
 from pragmatic_ddd_redis.reader import Abandoned, StreamReader
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 _MAX_WAIT = dt.timedelta(milliseconds=500)
 

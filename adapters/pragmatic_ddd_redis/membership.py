@@ -5,7 +5,6 @@ sorted consumer names. They may disagree briefly; the lease alone decides who ma
 """
 
 import datetime as dt
-import logging
 import secrets
 import threading
 import zlib
@@ -13,6 +12,7 @@ from collections.abc import Mapping, Sequence
 
 import attrs
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.application.health import ComponentHealth, consumer_health
 from pragmatic_ddd_redis.client import Command, RedisConnections
 from pragmatic_ddd_redis.errors import NoReplyError, NotSentError, describe
@@ -20,7 +20,7 @@ from pragmatic_ddd_redis.reader import StreamLease
 from pragmatic_ddd_redis.scripts import JOIN
 from pragmatic_ddd_redis.topology import KEY_PREFIX
 
-_logger = logging.getLogger("pragmatic_ddd_redis.consumer")
+_logger = get_logger(__name__)
 
 _BEATS_PER_LEASE = 4
 _MAX_INTERVAL_SECONDS = 1.0

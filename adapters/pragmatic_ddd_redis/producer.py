@@ -4,12 +4,12 @@ Several events of one aggregate are added by a script, which stops at the first 
 pipeline or a transaction, the commands after a failed one would still run.
 """
 
-import logging
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 import attrs
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.application.events import Addressee
 from pragmatic_ddd.application.payloads import body_of
 from pragmatic_ddd.errors import (
@@ -32,7 +32,7 @@ from pragmatic_ddd_redis.errors import (
 from pragmatic_ddd_redis.messages import fields_of
 from pragmatic_ddd_redis.topology import stream_of
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 _SCRIPT_RETRY_SECONDS = 600.0  # how long events are sent one at a time after EVAL was rejected
 _PIPELINE_BYTES = 1024 * 1024  # the most that is written before replies are read

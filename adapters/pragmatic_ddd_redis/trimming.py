@@ -8,9 +8,9 @@ Processes need no coordination, because each trim is atomic and can be repeated.
 """
 
 import datetime as dt
-import logging
 import time
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.application.background.periodic import (
     PURGE_INTERVAL,
     PeriodicRunner,
@@ -23,7 +23,7 @@ from pragmatic_ddd_redis.errors import describe
 from pragmatic_ddd_redis.scripts import TRIM
 from pragmatic_ddd_redis.topology import streams_of
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 _BATCH_SIZE = 10_000  # a script blocks the server
 

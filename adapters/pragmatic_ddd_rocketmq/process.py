@@ -24,10 +24,11 @@ from typing import Any, Generic, NoReturn, Protocol, TypeVar
 
 import attrs
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.application.background.process import call_at_exit
 from pragmatic_ddd_rocketmq.errors import RocketMqStartError
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 ResultT = TypeVar("ResultT")
 
 _POLL_SECONDS = 1.0

@@ -18,7 +18,6 @@ import ctypes
 import datetime as dt
 import enum
 import itertools
-import logging
 import os
 import threading
 import time
@@ -28,6 +27,7 @@ from contextlib import contextmanager
 
 import attrs
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd_rocketmq.client import NativeLibrary, QueueSelector, SendResult
 from pragmatic_ddd_rocketmq.errors import NotSentError, RocketMqStartError, check_confirmed
 from pragmatic_ddd_rocketmq.messages import OutgoingMessage
@@ -42,7 +42,7 @@ from pragmatic_ddd_rocketmq.process import (
 from pragmatic_ddd_rocketmq.topology import NameServers, java_hash_code, jump_consistent_hash
 from pragmatic_ddd_rocketmq_remoting.protocol import Credentials
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 FIRST_SEND_TIMEOUT = dt.timedelta(seconds=1)
 

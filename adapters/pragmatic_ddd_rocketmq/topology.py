@@ -9,7 +9,6 @@ stops. An order configuration on the name server pins the list of queues instead
 """
 
 import functools
-import logging
 import operator
 import socket
 import ssl
@@ -21,6 +20,7 @@ from contextlib import suppress
 
 import attrs
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.events.cluster_health import ClusterHealth
 from pragmatic_ddd_rocketmq.errors import NoRouteError, RocketMqStartError
@@ -30,7 +30,7 @@ from pragmatic_ddd_rocketmq_remoting.diagnosis import USE_BUILTIN, hidden_pin, p
 from pragmatic_ddd_rocketmq_remoting.protocol import Credentials
 from pragmatic_ddd_rocketmq_remoting.routes import Route
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 pin_misuse = MisuseLog(__name__)
 
 _MULTIPLIER = 2862933555777941757

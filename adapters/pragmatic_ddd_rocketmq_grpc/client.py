@@ -27,12 +27,13 @@ from weakref import WeakKeyDictionary
 
 import attrs
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.application.inputs.arguments import may_hold_credentials, redacted_address
 from pragmatic_ddd_rocketmq_grpc.errors import GrpcClientError, RocketMqGrpcStartError
 from pragmatic_ddd_rocketmq_remoting.protocol import Credentials
 
 ResultT = TypeVar("ResultT")
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 GRPC_CLIENT: Final = "rocketmq-python-client"
 REMOTING_CLIENT: Final = "rocketmq-client-python"

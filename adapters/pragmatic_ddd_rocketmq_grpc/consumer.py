@@ -5,13 +5,13 @@ Releasing it would redeliver all later messages too, and the proxy counts each d
 """
 
 import datetime as dt
-import logging
 import time
 from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
 import attrs
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.application.background.threads import WakeUp
 from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd.errors import SourceUnavailableError
@@ -25,7 +25,7 @@ from pragmatic_ddd_rocketmq_grpc.receiver import Receiver, ReceivingError
 from pragmatic_ddd_rocketmq_remoting.events import QueueName, ReceivedMessage, inbound
 from pragmatic_ddd_rocketmq_remoting.settings import GROUP_OPTIONS
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 _PERIOD_SECONDS: Final = 0.5
 _UNORDERED_SECONDS: Final = 30.0

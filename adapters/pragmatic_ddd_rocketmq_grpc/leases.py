@@ -6,7 +6,6 @@ are acknowledged or their leases expire.
 
 import datetime as dt
 import functools
-import logging
 import threading
 import time
 from collections import deque
@@ -17,11 +16,12 @@ from typing import Final
 
 import attrs
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd_rocketmq_grpc.messages import HeldMessage
 from pragmatic_ddd_rocketmq_grpc.receiver import Receiver, ReceivingError
 from pragmatic_ddd_rocketmq_remoting.events import QueueName
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 MARGIN_SECONDS: Final = 1.0  # the invisible time may end this much earlier than requested
 RESPONSE_TIMEOUT: Final = dt.timedelta(seconds=3)

@@ -3,7 +3,6 @@
 Each has its own backoff, so a missing topic or a stopped broker does not delay the others.
 """
 
-import logging
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import CancelledError, Future
@@ -11,11 +10,12 @@ from typing import Final
 
 import attrs
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd_rocketmq_grpc.errors import SEND_ERRORS
 from pragmatic_ddd_rocketmq_grpc.receiver import ReceivedBatch, Receiver, ReceivingError
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 _MAX_BATCH: Final = 32
 _MIN_BACKOFF_SECONDS: Final = 0.1

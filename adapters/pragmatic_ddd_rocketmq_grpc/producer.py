@@ -8,7 +8,6 @@ deadline, on the client's channel and I/O thread.
 import asyncio
 import datetime as dt
 import enum
-import logging
 import os
 import threading
 import time
@@ -21,6 +20,7 @@ from typing import Any
 
 import attrs
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.application.events.cluster_health import ClusterHealth
 from pragmatic_ddd_rocketmq_grpc.client import (
     ChannelRenewal,
@@ -45,7 +45,7 @@ from pragmatic_ddd_rocketmq_grpc.errors import (
 from pragmatic_ddd_rocketmq_grpc.messages import OutgoingMessage
 from pragmatic_ddd_rocketmq_grpc.topology import Routes
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 _MIN_SEND_SECONDS = 0.05
 

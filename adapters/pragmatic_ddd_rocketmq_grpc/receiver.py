@@ -9,7 +9,6 @@ single one is normal directly after startup.
 
 import asyncio
 import datetime as dt
-import logging
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -18,6 +17,7 @@ from typing import Any, Final
 
 import attrs
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.application.background.threads import start_thread
 from pragmatic_ddd_rocketmq_grpc.client import Connection, shut_down
 from pragmatic_ddd_rocketmq_grpc.errors import (
@@ -33,7 +33,7 @@ from pragmatic_ddd_rocketmq_grpc.errors import (
 from pragmatic_ddd_rocketmq_grpc.messages import HeldMessage, held
 from pragmatic_ddd_rocketmq_grpc.topology import Routes, is_assigned_unordered
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 _TICK_SECONDS: Final = 0.25
 _MIN_STALL_SECONDS: Final = 0.75

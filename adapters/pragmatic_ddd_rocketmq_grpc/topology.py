@@ -4,7 +4,6 @@ The client caches routes and refreshes them every 30 s. It reports an unknown to
 unreachable proxy identically, so a failed lookup is repeated here to get the status code.
 """
 
-import logging
 import math
 import time
 from collections import Counter
@@ -14,6 +13,7 @@ from typing import Any
 
 import attrs
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.events.cluster_health import ClusterHealth
 from pragmatic_ddd_rocketmq_grpc.client import Connection
@@ -31,7 +31,7 @@ from pragmatic_ddd_rocketmq_grpc.errors import (
 )
 from pragmatic_ddd_rocketmq_grpc.messages import queue_index
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 _misuse = MisuseLog(__name__)
 
 _MISSING_ROUTE_SECONDS = 2.0  # the client logs an error for every failed lookup

@@ -4,17 +4,17 @@ Only a topic without any offset counts, because a queue that was added has none 
 """
 
 import datetime as dt
-import logging
 import shlex
 
 import attrs
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.application.consumer.lost_position import CoveredSince, LostPositionError
 from pragmatic_ddd.errors import SourceUnavailableError
 from pragmatic_ddd_rocketmq_remoting.client import Client, RemotingError
 from pragmatic_ddd_rocketmq_remoting.queues import Queue, queues_of
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 
 @attrs.define(eq=False, kw_only=True)

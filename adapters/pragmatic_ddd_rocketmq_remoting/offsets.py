@@ -9,9 +9,9 @@ it would skip the events published in between. A queue that the broker starts at
 is left alone; see ``start_positions``.
 """
 
-import logging
 from collections.abc import Mapping, Sequence
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd_rocketmq_remoting.client import Client, RemotingError
 from pragmatic_ddd_rocketmq_remoting.protocol import (
     RequestCode,
@@ -26,7 +26,7 @@ from pragmatic_ddd_rocketmq_remoting.start_positions import (
     log_start_positions,
 )
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 
 def store_initial_offsets(client: Client, group: str, topics: Sequence[str], *, risk: str) -> None:

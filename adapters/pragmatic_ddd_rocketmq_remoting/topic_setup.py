@@ -8,12 +8,12 @@ import contextlib
 import enum
 import functools
 import json
-import logging
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
 import attrs
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.application.topic_setup import (
     FaultyTopic,
     SetupResult,
@@ -28,7 +28,7 @@ from pragmatic_ddd_rocketmq_remoting.replication import FIXED_RELEASE, faulty_re
 from pragmatic_ddd_rocketmq_remoting.routes import NameServers, replica_addresses
 from pragmatic_ddd_rocketmq_remoting.settings import GROUP_OPTIONS, GROUP_RETRY_LIMIT
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 _QUEUES = 8
 _MIN_TIMEOUT_SECONDS = 15.0  # a broker writes its tables and registers before it responds

@@ -1,11 +1,11 @@
 """Notes the relationships that an invariant makes part of an aggregate, perhaps unintentionally."""
 
-import logging
 from collections.abc import Iterable, Iterator
 from typing import Any
 
 from sqlalchemy.orm import Mapper
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.application.diagnosis import Note
 from pragmatic_ddd.domain.invariants import invariants_of
 from pragmatic_ddd_sqlalchemy.session.structure.children import (
@@ -17,7 +17,7 @@ from pragmatic_ddd_sqlalchemy.session.structure.children import (
 )
 from pragmatic_ddd_sqlalchemy.session.structure.unmapped_fields import declared_target
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 
 def implicit_child_notes(roots: Iterable[Mapper[Any]]) -> Iterator[Note]:

@@ -4,6 +4,7 @@ import datetime as dt
 import logging
 from collections.abc import Collection
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.background.periodic import PeriodicTask
 from pragmatic_ddd.errors import PragmaticError
@@ -12,7 +13,7 @@ from pragmatic_ddd_app.doctor.comparison import Mismatch, StoredWorkComparison
 from pragmatic_ddd_app.registry.subscriptions import Subscriptions
 from pragmatic_ddd_app.wiring.outbox import Wiring
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 _misuse = MisuseLog(__name__)
 
 _INTERVAL = dt.timedelta(seconds=30)

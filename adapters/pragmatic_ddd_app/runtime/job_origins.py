@@ -5,7 +5,6 @@ of a database that knows nothing of it.
 """
 
 import datetime as dt
-import logging
 import math
 import threading
 import time
@@ -13,6 +12,7 @@ from collections.abc import Collection, Iterable
 
 import sqlalchemy as sa
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.events.wire_format import occurred_at_in
 from pragmatic_ddd.application.logs.log_fields import message_fields
@@ -24,7 +24,7 @@ from pragmatic_ddd_sqlalchemy.statements.table_access import if_readable
 from pragmatic_ddd_sqlalchemy.store.sibling_tables import outbox_names, schema_indexes
 from pragmatic_ddd_sqlalchemy.tables import outbox_table
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 _misuse = MisuseLog(__name__)
 
 _LOOKUP_INTERVAL_SECONDS = 60.0

@@ -4,7 +4,6 @@ A proxy does not announce that a group's members have changed. Through one, a qu
 at the next periodic rebalance, after about 5 s.
 """
 
-import logging
 import math
 import threading
 import time
@@ -13,6 +12,7 @@ from contextlib import closing
 
 import attrs
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd.ports.consumer import ILanes
 from pragmatic_ddd_rocketmq.messages import RETRY_PREFIX
@@ -31,7 +31,7 @@ from pragmatic_ddd_rocketmq_remoting.events import QueueName
 from pragmatic_ddd_rocketmq_remoting.protocol import RequestCode, Response, ResponseCode
 from pragmatic_ddd_rocketmq_remoting.routes import Broker
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 _HEARTBEAT_SECONDS = 30.0
 _REBALANCE_SECONDS = 5.0  # also renews the locks

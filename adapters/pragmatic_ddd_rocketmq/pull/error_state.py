@@ -6,9 +6,10 @@ import time
 
 import attrs
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd_rocketmq.pull.session import RequestRejectedError
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 _REMINDER_SECONDS = 60.0
 

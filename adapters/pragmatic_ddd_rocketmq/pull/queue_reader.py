@@ -10,7 +10,6 @@ After any doubt about the lock, reading restarts at the broker's offset. Another
 had the queue, or the broker may have lost its newest messages and reused their offsets.
 """
 
-import logging
 import math
 import time
 from collections.abc import Callable
@@ -18,6 +17,7 @@ from typing import Final
 
 import attrs
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.ports.consumer import ILanes, InboundMessage
 from pragmatic_ddd_rocketmq.messages import pulled, without_terminator
 from pragmatic_ddd_rocketmq.pull.error_state import ErrorState
@@ -36,7 +36,7 @@ from pragmatic_ddd_rocketmq_remoting.protocol import (
     ResponseCode,
 )
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 COMMIT_SECONDS: Final = 0.5
 

@@ -6,7 +6,6 @@ have forgotten a stopped broker, it warns and becomes ready again if its topics 
 """
 
 import datetime as dt
-import logging
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -15,6 +14,7 @@ from typing import Final
 
 import attrs
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.application.background.process import reset_in_child
 from pragmatic_ddd.application.background.threads import start_thread
 from pragmatic_ddd.application.health import ComponentHealth, least_healthy
@@ -33,7 +33,7 @@ from pragmatic_ddd_rocketmq_remoting.lost_offsets import OffsetCheck
 from pragmatic_ddd_rocketmq_remoting.offsets import store_initial_offsets
 from pragmatic_ddd_rocketmq_remoting.routes import Route
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 CLOSE_TIMEOUT: Final = dt.timedelta(seconds=5)
 

@@ -5,7 +5,6 @@ neither translates their errors nor returns a connection to the pool if the rese
 such failure would permanently shrink the pool.
 """
 
-import logging
 from collections.abc import Callable
 from contextvars import ContextVar
 
@@ -13,11 +12,12 @@ import sqlalchemy as sa
 from sqlalchemy.engine.interfaces import DBAPIConnection
 from sqlalchemy.pool import ConnectionPoolEntry
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd_sqlalchemy.backends.selection import is_embedded
 from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
 from pragmatic_ddd_sqlalchemy.instrumentation.methods import wrap_method
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 _HOOKED = "_pragmatic_ddd_resets_safely"
 # The connection whose reset has just failed. Its check-in follows in the same call.

@@ -11,17 +11,17 @@ A lower version is normal in these cases, which are not reported:
 """
 
 import itertools
-import logging
 import re
 from collections.abc import Sequence
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd._plain_text import escape_controls
 from pragmatic_ddd.application.logs.log_fields import message_fields
 from pragmatic_ddd.ports.message_headers import OCCURRED_AT, PAYLOAD_TYPE
 from pragmatic_ddd_sqlalchemy.durable.new_rows import NewDelivery, NewRows
 from pragmatic_ddd_sqlalchemy.durable.rows import QueuePosition, QueueRow, delivered_message
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 IS_LATER_VERSION = (
     "d.aggregate_version > b.aggregate_version AND d.message_id > b.message_id "

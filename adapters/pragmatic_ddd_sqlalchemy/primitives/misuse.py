@@ -2,4 +2,4 @@
 
 from pragmatic_ddd._misuse import MisuseLog
 
-misuse = MisuseLog("pragmatic_ddd_sqlalchemy.warn_once")  # users configure this logger's name
+misuse = MisuseLog(__name__)

@@ -1,10 +1,10 @@
 """The operator's view of one aggregate across the outbox, the archive, deliveries and timers."""
 
 import functools
-import logging
 
 import attrs
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.application.inputs.arguments import (
     check_count,
     check_non_blank,
@@ -27,7 +27,7 @@ from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH, MAX_KEY_LENGTH
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
 from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 
 class HistoryOperations:

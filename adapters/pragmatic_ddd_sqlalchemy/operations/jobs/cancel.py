@@ -8,7 +8,6 @@ A row under a valid claim is never changed: its holder may already have sent or 
 
 import datetime as dt
 import functools
-import logging
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -16,6 +15,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 import attrs
 import sqlalchemy as sa
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.application.inputs.arguments import check_non_blank, check_type, checked_ids
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd.ports.outbox_claim import STORED_RECEIPT
@@ -44,7 +44,7 @@ from pragmatic_ddd_sqlalchemy.statements.table_access import has_tables
 from pragmatic_ddd_sqlalchemy.tables import CDC_RECEIPT, UNCONFIRMED_AT
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows, primary_key_of
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 # Longer than the default lease of a relay, so that the claims of one that has died expire.
 DEFAULT_TIMEOUT = dt.timedelta(seconds=75)

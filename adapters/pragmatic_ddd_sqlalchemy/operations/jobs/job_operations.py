@@ -2,13 +2,13 @@
 
 import datetime as dt
 import functools
-import logging
 from collections.abc import Callable, Iterable, Mapping
 from typing import TypeVar
 
 import attrs
 import sqlalchemy as sa
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.application.inputs.arguments import (
     check_count,
     check_non_blank,
@@ -43,7 +43,7 @@ from pragmatic_ddd_sqlalchemy.tables import ERASED
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
 from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 T = TypeVar("T")
 
