@@ -67,11 +67,6 @@ def an_app(engine, **arguments):
     return Application.service("shop", engine, **(_ARGUMENTS | arguments))
 
 
-def plain_app(engine, **arguments):
-    """Like ``an_app``, with the plain constructor's defaults, so no subscriber is durable."""
-    return Application(engine, **(_ARGUMENTS | arguments))
-
-
 @contextlib.contextmanager
 def database(driver, folder):
     """Yield a sync engine for a new database of the driver's kind, with all tables."""
