@@ -213,10 +213,10 @@ def _queue(app: str | None, broker: str | None, group: str | None) -> ConsumerDe
             return ConsumerDeadLetters.at(broker, group=group)
     elif group is None and broker is None and (app := app or os.environ.get(APP_VARIABLE)):
         loaded = load_application(app)
-        if (target := Target(loaded.operations, loaded.tables, loaded)).is_durable:
-            with contextlib.suppress(CommandError), contextlib.closing(target):
-                check_sqlite_file(loaded.store.engine)  # connecting would create it
-                target.mention_durable_dead_letters()
+        target = Target(loaded.operations, loaded.tables, loaded)
+        with contextlib.suppress(CommandError), contextlib.closing(target):
+            check_sqlite_file(loaded.store.engine)  # connecting would create it
+            target.mention_durable_dead_letters()
         if queue := loaded.dead_letters:
             return queue
         obstacle = loaded.internals.dead_letter_obstacle()

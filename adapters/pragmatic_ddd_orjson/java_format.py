@@ -101,7 +101,7 @@ class _JavaEvents(TopicFormat):
 
     def _problems(self, cls: type[DomainEvent], serializer: IEventSerializer) -> list[str]:
         if isinstance(serializer, IEventTypeCatalogue) and not serializer.knows(cls.event_type):
-            return ["add it to Application(events=[...])"]
+            return ["add it to Application.service(events=[...])"]
         values = self._values(serializer)
         try:
             values.codecs.hooks(cls)

@@ -31,13 +31,12 @@ class EarlyRows:
         is_unsent = store.table.c.status.in_(
             [OutboxStatus.PENDING.value, OutboxStatus.PROCESSING.value]
         )
+        timers = self._wiring.timers
+        timer_table = timers.tables.timers
         sources: list[tuple[LatestInsert | None, sa.Table, sa.ColumnElement[bool]]] = [
-            (store.internals.latest_insert, store.table, is_unsent)
+            (store.internals.latest_insert, store.table, is_unsent),
+            (timers._latest_insert, timer_table, timer_table.c.fire_at.is_not(None)),  # noqa: SLF001
         ]
-        if (timers := self._wiring.outbox.timers) is not None:
-            table = timers.tables.timers
-            latest_timer = timers._latest_insert  # noqa: SLF001
-            sources.append((latest_timer, table, table.c.fire_at.is_not(None)))
         self._candidates = [
             (table, is_waiting & (table.c.message_id == insert.message_id))
             for insert, table, is_waiting in sources

@@ -48,9 +48,8 @@ def using_engine(
         stack.enter_context(_assigned(wiring.store, **attrs.asdict(store, recurse=False)))
         stack.enter_context(_assigned(wiring, engine=sync_engine, async_engine=async_engine))
         stack.enter_context(_assigned(app, engine=engine))
-        if (timers := wiring.outbox.timers) is not None:
-            location = TableLocation(sync_engine, timers.tables.timers)
-            stack.enter_context(_assigned(timers, _location=location))
+        location = TableLocation(sync_engine, wiring.timers.tables.timers)
+        stack.enter_context(_assigned(wiring.timers, _location=location))
         holder = outbox_holder(sync_engine)
         stack.callback(setattr, holder, _ATTACHMENT, getattr(holder, _ATTACHMENT, None))
         wiring.outbox.attach(engine)

@@ -71,7 +71,7 @@ class ManualTimers:
             (row,) = self._waiting(self._table.c.message_id == failed[0])
             reason = row["last_error"] or (
                 f"an open transaction has locked it, or {row['event_type']} is missing from "
-                "Application(events=[...])"
+                "Application.service(events=[...])"
             )
             raise RuntimeError(
                 f"timer {row['name']!r} of {row['aggregate_type']} {row['aggregate_id']!r} cannot "

@@ -65,7 +65,7 @@ class RabbitMqEventManager(ConfiguredEventManager):
     subscriber, or if the publishing service subscribes to its type. When you wire a publisher by
     hand, pass those types to ``expect_subscribers``.
 
-    The retries of non-durable subscribers wait in the process, and stall the queue if they fill
+    The retries of hand-wired subscribers wait in the process, and stall the queue if they fill
     ``rabbitmq.prefetch``. If an event with its retries exceeds the broker's ``consumer_timeout``
     (30 minutes), all unacknowledged events are redelivered, and a standby can repeat them
     concurrently. Delayed subscribers need write permission on ``<group>-delay-.*``. Let such a

@@ -59,7 +59,7 @@ def _group(_: object, attribute: "attrs.Attribute[Any]", value: str | None) -> N
 class RedisConfig:
     """The settings of ``RedisStreamsEventManager``. Their keys are ``redis.url`` and so on.
 
-    The retry and delay settings are for non-durable subscribers. A durable subscriber's own
+    The retry and delay settings are for hand-wired subscribers. A durable subscriber's own
     ``retry=`` and ``delay=`` replace them.
 
     The event manager's ``longest_call``, the maximum duration of one send, is three times

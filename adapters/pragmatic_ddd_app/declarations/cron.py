@@ -23,10 +23,10 @@ _RANGE_TO_SUNDAY = re.compile(r"\b(MON|TUE|WED|THU|FRI|SAT|[1-6])-(?:SUN|0)\b", 
 
 
 def expand(expression: str) -> str:
-    """Return the form to store, which a 0.3.0 relay can parse too.
+    """Return the form to store.
 
-    An expression that 0.3.0 accepted gets the text that it stored. Either release would take any
-    other text for an edited schedule, and skip the ticks that are due.
+    It must not change: a relay would take another text for an edited schedule, and skip the ticks
+    that are due.
 
     Raises:
         ValueError: It is invalid or ambiguous. The values of the fields are left to cronsim.

@@ -32,7 +32,7 @@ class ValueParameters:
 
     @functools.cached_property
     def _positional(self) -> list[Parameter]:
-        """Lazy, because a released program's only value may have an annotation that raises."""
+        """Lazy, because the annotation of a command's only value need not be evaluable."""
         return self._parameters(POSITIONAL)
 
     def _parameters(self, kinds: Collection[object]) -> list[Parameter]:
@@ -54,7 +54,7 @@ class ValueParameters:
             self._signature.bind_partial(*range(self._count))
         except TypeError:
             raise self.error() from None
-        # A released program may pass a single value, such as its own session, for any parameter.
+        # A single value may fill any parameter, as when the caller passes its own session.
         if self._count > 1 and self.is_transaction_filled:
             raise self.error()
 

@@ -9,7 +9,7 @@
     Traceback (most recent call last):
       ...
 
-Releases before 0.6.0 show this text as it is, and replace it with a plain traceback.
+A stored text may also be a plain traceback.
 
 The text lists the last five failed attempts, in lines of up to 400 characters, and has at most
 20,000 characters in all. Consecutive failures that use no attempt share one line, which shows the

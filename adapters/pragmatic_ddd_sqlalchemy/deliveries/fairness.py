@@ -211,8 +211,9 @@ def _parsed_headers(text: str | None) -> Mapping[str, object]:
 def _advice_for_missing_header(name: str, events: Iterable[Mapping[str, object]]) -> str:
     present = {other.lower(): other for headers in events for other in headers if other != name}
     advice = (
-        "set the header with Application(headers=...), enqueue or record_event. Events and jobs "
-        f"that a handler creates inherit it only with Application(propagate=[{name!r}])"
+        "set the header with Application.service(headers=...), enqueue or record_event. Events and "
+        "jobs that a handler creates inherit it only with "
+        f"Application.service(propagate=[{name!r}])"
     )
     if similar := difflib.get_close_matches(name.lower(), present, 1, _MIN_NAME_SIMILARITY):
         return f"write fair_by={present[similar[0]]!r}, which these events have, or {advice}"

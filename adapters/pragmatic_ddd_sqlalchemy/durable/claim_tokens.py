@@ -5,7 +5,7 @@ A token is ``random/time/host:pid``, so that operators see who holds a queue, an
 To skip a running delivery, an operator *revokes* the claim: the token gets the prefix ``index!``,
 where ``index`` is that delivery's position in the claim. The holder sees this when it renews the
 lease, ends the call, and lets the lease expire. The stored lease of a revoked claim is longer by
-``OPERATOR_PRIORITY``, so that the operator gets the queue before any worker, even one of 0.3.0.
+``OPERATOR_PRIORITY``, so that the operator gets the queue before any worker.
 
 A holder that is shutting down gives its token the prefix ``shutdown-``. It keeps the claim, but if
 the process then exits or is killed, the expired lease does not count as a crash.
@@ -22,8 +22,8 @@ from pragmatic_ddd.application.durable.config import MAX_BATCH_SIZE
 from pragmatic_ddd_sqlalchemy.tables import MAX_TOKEN_LENGTH
 
 OPERATOR_PRIORITY = dt.timedelta(seconds=10)
-# Replaces the token of a holder that has stopped a handler for an operator, or, in releases before
-# 0.6.0, has shut down. It is in the queue's row, because the handler may have locked the delivery.
+# Replaces the token of a holder that has stopped a handler for an operator. It is in the queue's
+# row, because the handler may have locked the delivery.
 # A stored format: see ADR 0040.
 SHUTDOWN_TOKEN = "shutdown"  # noqa: S105  # not a secret
 
@@ -65,7 +65,7 @@ def is_held_with(stored: str | None, token: str) -> bool:
 
 
 def holder_of(token: str) -> Holder | None:
-    """Return the holder, or ``None`` if it runs 0.3.0 or has given up the claim."""
+    """Return the holder, or ``None`` if the token names none, as after a claim is given up."""
     match = _TOKEN.fullmatch(original_token(token))
     if match is None:
         return None

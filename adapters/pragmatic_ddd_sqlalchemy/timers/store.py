@@ -244,9 +244,7 @@ class TimerRows:
         saga = change.owner[0]
         event_type = change.message.event_type
         if saga not in self.timeouts:
-            raise UnitOfWorkError(
-                f"saga {saga} sets a timer: add it with router.saga(...), or list it in sagas="
-            )
+            raise UnitOfWorkError(f"saga {saga} sets a timer: add it with router.saga(...)")
         if event_type not in self.timeouts[saga]:
             raise UnitOfWorkError(
                 f"saga {saga} schedules {event_type}, but does not handle it, and timeouts are not "

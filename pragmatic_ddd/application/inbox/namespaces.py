@@ -1,7 +1,7 @@
 """Inbox namespaces, which separate the subscribers of services that share a database.
 
 A namespace is part of the stored subscriber name, so it works with every inbox and cache, and
-needs no column.
+needs no column: pass ``once`` a name such as ``namespace:billing:points``.
 
 To change or remove a namespace, stop the consumers and rename the rows, in ``inbox_watermark`` too.
 Before removing one, delete the rows that remain under the plain name. For example::

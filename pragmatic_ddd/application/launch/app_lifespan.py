@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Awaitable, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from typing import TypeGuard
 
-from pragmatic_ddd.application.launch.app_loading import RELAY_METHOD, app_error, user_code
+from pragmatic_ddd.application.launch.app_loading import APPLICATION_METHOD, app_error, user_code
 from pragmatic_ddd.application.launch.main_loop import run_main
 from pragmatic_ddd.application.outbox import OutboxRelay
 
@@ -107,7 +107,7 @@ def _entered_in_thread(text: str, lifespan: AsyncLifespan) -> Iterator[object]:
 
 def _is_application(result: object) -> bool:
     """These are context managers too, but entering one would start it."""
-    return hasattr(result, RELAY_METHOD) or isinstance(result, OutboxRelay)
+    return hasattr(result, APPLICATION_METHOD) or isinstance(result, OutboxRelay)
 
 
 def _check_not_started(text: str, application: object) -> None:

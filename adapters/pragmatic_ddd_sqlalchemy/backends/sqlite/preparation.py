@@ -48,7 +48,7 @@ def begin(connection: sa.Connection) -> None:
             error.add_detail(
                 "another transaction holds SQLite's write lock, even if it only reads: close its "
                 "session sooner, bind it to read_only(engine), or pass "
-                "Application(prepare_sqlite=False), so that reading takes no lock"
+                "Application.service(prepare_sqlite=False), so that reading takes no lock"
             )
         raise
 
@@ -76,7 +76,7 @@ def _warn_of_switch(cursor: DBAPICursor, url: sa.URL) -> None:
         _misuse.always("sqlite-switched-to-wal").warn(
             "switched the SQLite database %s to WAL mode, so a copy of that file alone lacks "
             "recent commits: back it up with VACUUM INTO. To undo the switch, pass "
-            "Application(prepare_sqlite=False) and run PRAGMA journal_mode = DELETE once",
+            "Application.service(prepare_sqlite=False) and run PRAGMA journal_mode = DELETE once",
             url.database,
         )
 
