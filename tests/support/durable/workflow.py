@@ -90,8 +90,11 @@ class Trip(Base, Versioned, Saga, name="durable.trip"):
 EVENTS = [Step, Echo, Begun, Moved, Noticed, TimedOut]
 
 
-def a_saga_app(engine, settings=None, **arguments):
-    return an_app(engine, settings, **({"events": EVENTS, "sagas": [Trip]} | arguments))
+def a_saga_app(engine, settings=None, *, sagas=(Trip,), **arguments):
+    app = an_app(engine, settings, **({"events": EVENTS} | arguments))
+    for saga in sagas:
+        app.saga(saga)
+    return app
 
 
 def send(app, kind, label, key="k", source="a"):
