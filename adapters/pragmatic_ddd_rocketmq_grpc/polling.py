@@ -3,6 +3,7 @@
 Each has its own backoff, so a missing topic or a stopped broker does not delay the others.
 """
 
+import datetime as dt
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import CancelledError, Future
@@ -11,6 +12,7 @@ from typing import Final
 import attrs
 
 from pragmatic_ddd._loggers import get_logger
+from pragmatic_ddd.application.background.backoff import Backoff
 from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd_rocketmq_grpc.errors import SEND_ERRORS
 from pragmatic_ddd_rocketmq_grpc.receiver import ReceivedBatch, Receiver, ReceivingError
@@ -18,8 +20,7 @@ from pragmatic_ddd_rocketmq_grpc.receiver import ReceivedBatch, Receiver, Receiv
 _logger = get_logger(__name__)
 
 _MAX_BATCH: Final = 32
-_MIN_BACKOFF_SECONDS: Final = 0.1
-_MAX_BACKOFF_SECONDS: Final = 2.0
+_BACKOFF: Final = Backoff(base=dt.timedelta(milliseconds=100), cap=dt.timedelta(seconds=2))
 _UNREGISTERED_BACKOFF_SECONDS: Final = 0.3
 _FAILURES_BEFORE_WARNING: Final = 3  # the first request after startup may fail harmlessly
 _NO_ROUTE: Final = {"": None}
@@ -57,11 +58,11 @@ class _Poll:
             self.batch_size = min(self.batch_size * 2, _MAX_BATCH)
 
     def failed(self, error: Exception) -> None:
-        backoff = min(_MIN_BACKOFF_SECONDS * 2 ** min(self.failures, 10), _MAX_BACKOFF_SECONDS)
+        self.failures += 1
+        backoff = _BACKOFF.longest_delay(self.failures).total_seconds()
         if isinstance(error, ReceivingError) and error.is_unregistered:
             backoff = _UNREGISTERED_BACKOFF_SECONDS
         self.not_before = time.monotonic() + backoff
-        self.failures += 1
         if self.failures == _FAILURES_BEFORE_WARNING:
             _logger.warning("cannot receive %s; retrying: %s", self, error)
 

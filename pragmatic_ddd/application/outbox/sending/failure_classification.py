@@ -25,6 +25,7 @@ from collections.abc import Callable
 
 import attrs
 
+from pragmatic_ddd.application.background.backoff import Backoff
 from pragmatic_ddd.application.background.periodic import Reminder
 from pragmatic_ddd.application.background.process import reset_in_child
 from pragmatic_ddd.application.background.threads import in_main_thread
@@ -32,7 +33,6 @@ from pragmatic_ddd.application.logs.log_fields import message_fields
 from pragmatic_ddd.application.logs.log_lines import error_text
 from pragmatic_ddd.application.logs.permanent_failures import needs_reminder
 from pragmatic_ddd.application.metrics import record_metric
-from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.outbox.sending.results import BatchResults
 from pragmatic_ddd.errors import (
     BrokerUnavailableError,

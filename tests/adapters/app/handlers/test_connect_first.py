@@ -10,9 +10,9 @@ from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from pragmatic_ddd import IUnitOfWork
+from pragmatic_ddd.application.background.backoff import Backoff
 from pragmatic_ddd.application.durable import failure_policy
 from pragmatic_ddd.application.durable.calls import current_call
-from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd_app import AsyncUnitOfWork, Retry, SessionScope
 from pragmatic_ddd_sqlalchemy.inbox import outages
 from tests.adapters.app.handlers.test_handler_timeouts import has_abandoned_handler

@@ -10,8 +10,8 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy import orm
 
+from pragmatic_ddd.application.background.backoff import Backoff
 from pragmatic_ddd.application.durable import handler_outages
-from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd_app import Retry, SessionScope
 from pragmatic_ddd_sqlalchemy.connections import shortages, shrinking_pool
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool

@@ -6,8 +6,8 @@ import pytest
 import sqlalchemy as sa
 from opentelemetry.sdk.trace import TracerProvider
 
+from pragmatic_ddd.application.background.backoff import Backoff
 from pragmatic_ddd.application.metrics import NoMetrics
-from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.outbox.relay import copying
 from pragmatic_ddd_app import enqueue
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore

@@ -15,8 +15,8 @@ from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.util import greenlet_spawn
 
+from pragmatic_ddd.application.background.backoff import Backoff
 from pragmatic_ddd.application.durable import failure_policy
-from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd_app import Retry
 from tests.services.disposable import disposable

@@ -11,6 +11,7 @@ import time
 import attrs
 import pytest
 
+from pragmatic_ddd.application.background.backoff import Backoff
 from pragmatic_ddd.application.consumer import (
     ConsumerEngine,
     MessageProcessor,
@@ -171,7 +172,8 @@ class Consumer:
 def consumer(monkeypatch):
     for module in (engine, processing):
         monkeypatch.setattr(module, "ERROR_BACKOFF_SECONDS", 0.002)
-    monkeypatch.setattr(engine, "_MIN_RECONNECT_SECONDS", 0.002)
+    backoff = Backoff(base=dt.timedelta(milliseconds=2), cap=dt.timedelta(seconds=2))
+    monkeypatch.setattr(engine, "_RECONNECT_BACKOFF", backoff)
     consumer = Consumer()
     yield consumer
     if consumer.engine is not None:
@@ -550,7 +552,8 @@ def test_shutdown_wakes_a_blocked_reader_and_ends_all_threads(consumer, is_handl
 
 
 def test_a_failed_receive_is_retried_after_a_backoff(consumer, monkeypatch):
-    monkeypatch.setattr(engine, "_MIN_RECONNECT_SECONDS", 0.1)
+    backoff = Backoff(base=dt.timedelta(milliseconds=100), cap=dt.timedelta(seconds=2))
+    monkeypatch.setattr(engine, "_RECONNECT_BACKOFF", backoff)
     consumer.source.errors["receive"] = [SourceUnavailableError("refused")]
     started_at = time.monotonic()
 

@@ -5,6 +5,7 @@ from collections.abc import Callable
 import attrs
 import pytest
 
+from pragmatic_ddd.application.background.backoff import Backoff
 from pragmatic_ddd.application.configuration import MappingConfigurationSource
 from pragmatic_ddd.application.events import (
     ConfigurableTopicResolver,
@@ -30,7 +31,6 @@ from pragmatic_ddd.application.outbox import (
     OutboxRelayConfig,
     OutboxUnitOfWork,
 )
-from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.ports import IClock
 from pragmatic_ddd.testing.clock import SettableClock

@@ -2,9 +2,9 @@ import datetime as dt
 
 import pytest
 
+from pragmatic_ddd.application.background.backoff import Backoff
 from pragmatic_ddd.application.configuration import MappingConfigurationSource
 from pragmatic_ddd.application.outbox import EagerPoolConfig, OutboxRelayConfig
-from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.errors import ConfigurationError
 from tests.support.outbox_builders import seconds
 

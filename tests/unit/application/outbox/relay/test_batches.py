@@ -8,9 +8,9 @@ from concurrent.futures import ThreadPoolExecutor
 import attrs
 import pytest
 
+from pragmatic_ddd.application.background.backoff import Backoff
 from pragmatic_ddd.application.background.threads import Task, start_task
 from pragmatic_ddd.application.outbox import BrokerHealth, OutboxRelay, OutboxRelayConfig
-from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.outbox.relay.batches import BatchSteps, _Prefetch
 from pragmatic_ddd.errors import BrokerUnavailableError, OutboxStoreError
 from pragmatic_ddd.ports import ClaimedMessage, OutboxMessage, OutboxStatus, Receipt

@@ -9,8 +9,8 @@ from collections.abc import Callable
 import attrs
 import pytest
 
+from pragmatic_ddd.application.background.backoff import Backoff
 from pragmatic_ddd.application.outbox import BrokerHealth
-from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.outbox.sending.failure_classification import ResultClassifier
 from pragmatic_ddd.application.outbox.sending.ordered import LaneStrategy, lanes
 from pragmatic_ddd.application.outbox.sending.results import Batch, BatchResults

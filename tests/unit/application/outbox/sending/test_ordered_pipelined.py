@@ -8,8 +8,8 @@ from typing import cast
 import attrs
 import pytest
 
+from pragmatic_ddd.application.background.backoff import Backoff
 from pragmatic_ddd.application.outbox import BrokerHealth, OutboxRelay
-from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.outbox.sending.failure_classification import ResultClassifier
 from pragmatic_ddd.application.outbox.sending.ordered import PipelinedStrategy
 from pragmatic_ddd.application.outbox.sending.results import BatchResults

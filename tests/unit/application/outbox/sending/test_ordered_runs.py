@@ -3,9 +3,9 @@
 import attrs
 import pytest
 
+from pragmatic_ddd.application.background.backoff import Backoff
 from pragmatic_ddd.application.background.threads import start_task
 from pragmatic_ddd.application.outbox import BrokerHealth, EagerOutboxPublisher, OutboxRelay
-from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.outbox.sending.failure_classification import ResultClassifier
 from pragmatic_ddd.application.outbox.sending.ordered import strategy_for
 from pragmatic_ddd.errors import (

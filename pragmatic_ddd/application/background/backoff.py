@@ -1,0 +1,41 @@
+"""Exponential backoff with jitter."""
+
+import datetime as dt
+import random
+
+import attrs
+from attrs import validators
+
+from pragmatic_ddd.application.inputs.arguments import of_type
+
+_MAX_DOUBLINGS = 40  # reaches any cap, and keeps the arithmetic from overflowing
+
+
+@attrs.frozen(kw_only=True)
+class Backoff:
+    """A delay that starts at ``base`` and doubles after each failure, up to ``cap``.
+
+    Half of each delay is random ("equal jitter"), so that messages that failed together are not
+    retried together (Marc Brooker, *Exponential Backoff and Jitter*, AWS, 2015).
+
+    Attributes:
+        base: The delay after the first failure, before jitter.
+        cap: The maximum delay.
+    """
+
+    base: dt.timedelta = attrs.field(
+        validator=[of_type(dt.timedelta), validators.gt(dt.timedelta())]
+    )
+    cap: dt.timedelta = attrs.field(
+        validator=[of_type(dt.timedelta), validators.gt(dt.timedelta())]
+    )
+
+    def delay(self, failures: int) -> dt.timedelta:
+        """Return the delay after ``failures`` consecutive failures, which may be any number."""
+        return self.longest_delay(failures) * random.uniform(0.5, 1.0)  # noqa: S311  # jitter
+
+    def longest_delay(self, failures: int) -> dt.timedelta:
+        """Return that delay without jitter."""
+        doublings = min(max(failures - 1, 0), _MAX_DOUBLINGS)
+        seconds = min(self.base.total_seconds() * 2.0**doublings, self.cap.total_seconds())
+        return dt.timedelta(seconds=seconds)
