@@ -8,11 +8,11 @@ from sqlalchemy.exc import DBAPIError
 
 from pragmatic_ddd_sqlalchemy.backends.connection_options import chosen_isolation_level
 from pragmatic_ddd_sqlalchemy.backends.interfaces.transactions import (
-    COMMENTS,
     ITransactionRules,
 )
 from pragmatic_ddd_sqlalchemy.backends.mysql.errors import number_of
 from pragmatic_ddd_sqlalchemy.backends.mysql.snapshot_isolation import without_snapshot_conflicts
+from pragmatic_ddd_sqlalchemy.primitives.sql_text import COMMENTS
 
 _TRANSACTION_IN_PROGRESS = 1568
 # The common ones among the statements that cause an implicit commit.
