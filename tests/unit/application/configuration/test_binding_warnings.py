@@ -155,11 +155,14 @@ def test_a_field_with_a_custom_repr_is_not_quoted():
 
 
 @pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
-def test_a_file_with_a_byte_order_mark_reads_like_a_clean_one(tmp_path, encoding, newline):
-    assert (
-        toml(tmp_path, f"\ufeff[shop]{newline}name = 'Café'", encoding).get("shop.name") == "Café"
-    )
+def test_a_file_with_a_byte_order_mark_reads_like_a_clean_one(tmp_path, newline):
+    assert toml(tmp_path, f"\ufeff[shop]{newline}name = 'Café'").get("shop.name") == "Café"
+
+
+@pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be"])
+def test_a_file_in_utf_16_is_rejected_with_the_cause(tmp_path, encoding):
+    with pytest.raises(ConfigurationError, match="not valid UTF-8 in line 1; save the file as"):
+        toml(tmp_path, "\ufeff[shop]\nname = 'shop'", encoding)
 
 
 def test_a_file_in_a_legacy_encoding_is_rejected_with_the_line(tmp_path):
