@@ -1,4 +1,4 @@
-"""Other libraries do not take a declarative aggregate for an attrs class, but attrs still works."""
+"""Neither attrs nor other libraries take a declarative aggregate for an attrs class."""
 
 import attrs
 import cattrs
@@ -92,14 +92,12 @@ def test_cattrs_does_not_reduce_a_model_to_its_id_and_version():
 
 
 @pytest.mark.parametrize("model", [models.Declarative, models.Joined, models.Flask, models.Model])
-def test_attrs_functions_still_accept_a_declarative_model(model):
+@pytest.mark.parametrize("function", [attrs.asdict, attrs.astuple, attrs.evolve])
+def test_attrs_does_not_reduce_a_model_to_its_id_and_version(model, function):
     aggregate = model(id=1, version=3, name="teapot")
 
-    assert attrs.asdict(aggregate) == {"id": 1, "version": 3}
-    assert attrs.astuple(aggregate) == (1, 3)
-    assert list(attrs.fields_dict(model)) == ["id", "version"]
-    assert attrs.fields(model).id.name == "id"
-    assert attrs.evolve(aggregate, name="cup").name == "cup"
+    with pytest.raises(attrs.exceptions.NotAnAttrsClassError):
+        function(aggregate)
 
 
 @pytest.mark.parametrize("model", [Account, ImperativeAccount, DeclarativeAccount, IndirectAccount])
