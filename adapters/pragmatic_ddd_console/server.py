@@ -22,6 +22,8 @@ from pragmatic_ddd_console.console import Console
 from pragmatic_ddd_console.security import LOOPBACK, is_equal, set_cookie
 from pragmatic_ddd_sqlalchemy.operations import OutboxOperations, SubscriberOperations
 
+__all__ = ["serve"]
+
 _VARIABLE = "PRAGMATIC_DDD_CONSOLE_TOKEN"
 _MIN_TOKEN_LENGTH = 16
 _WILDCARDS = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104  # only compared

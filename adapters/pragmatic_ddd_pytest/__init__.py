@@ -1,8 +1,8 @@
 """The pytest plugin for testing a service: ``assert_events`` and the ``outbox_tester`` fixture.
 
 pytest imports this module in every run, before coverage starts and possibly without SQLAlchemy. So
-``assert_events`` and the classes are imported on first use, and are not in ``__all__``. They also
-work without pytest, as in a ``unittest`` suite.
+``assert_events`` and the classes are imported on first use. They also work without pytest, as in a
+``unittest`` suite.
 """
 
 import importlib.util
@@ -26,13 +26,16 @@ if importlib.util.find_spec("pytest") is not None:
     rewriting.skip_the_library()
 
 if typing.TYPE_CHECKING:
-    from pragmatic_ddd_pytest.assertions import assert_events as assert_events
-    from pragmatic_ddd_pytest.durable import FailedAttempt as FailedAttempt
-    from pragmatic_ddd_pytest.tester import OutboxTester as OutboxTester
+    from pragmatic_ddd_pytest.assertions import assert_events
+    from pragmatic_ddd_pytest.durable import FailedAttempt
+    from pragmatic_ddd_pytest.tester import OutboxTester
 else:
     __getattr__ = lazy_imports.load
 
 __all__ = [
+    "FailedAttempt",
+    "OutboxTester",
+    "assert_events",
     "outbox_tester",
     "pytest_addoption",
     "pytest_configure",

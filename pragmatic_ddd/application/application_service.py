@@ -15,6 +15,8 @@ from pragmatic_ddd.domain.rules import IRuleValidator
 from pragmatic_ddd.ports.commands import ICommandExecutor
 from pragmatic_ddd.ports.unit_of_work import DryRunResult
 
+__all__ = ["ApplicationService"]
+
 AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
 
 

@@ -26,6 +26,8 @@ from pragmatic_ddd.errors import EventDeserializationError
 from pragmatic_ddd.ports import message_headers
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 
+__all__ = ["origin_of"]
+
 EventT = TypeVar("EventT", bound=DomainEvent)
 
 _misuse = MisuseLog(__name__)

@@ -23,6 +23,8 @@ from pragmatic_ddd.testing.inbox import (
     an_arrival,
 )
 
+__all__ = ["WatermarkInboxContract"]
+
 _TIMEOUT_SECONDS = 30
 
 

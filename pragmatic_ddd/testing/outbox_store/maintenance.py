@@ -213,9 +213,9 @@ class DeadLetterContract(OutboxStoreBinding):
         store.store([a_message("m")])
         store.mark_failed(failed(*claim_all(store)))
 
-        with pytest.raises(TypeError, match=r"message_ids = 'm': (expected|give) a list"):
+        with pytest.raises(TypeError, match=r"message_ids = 'm': expected a list"):
             store.replay("m")
-        with pytest.raises(TypeError, match=r"message_ids = 'm': (expected|give) a list"):
+        with pytest.raises(TypeError, match=r"message_ids = 'm': expected a list"):
             store.skip("m", by="me", reason="obsolete")
 
         assert row(store, "m").status is OutboxStatus.FAILED
@@ -225,11 +225,11 @@ class DeadLetterContract(OutboxStoreBinding):
         store.mark_failed(failed(*claim_all(store)))
         ids: Any = ["m", 1]
 
-        with pytest.raises(TypeError, match=r"message_ids\[1\] = 1: (expected|give) a str"):
+        with pytest.raises(TypeError, match=r"message_ids\[1\] = 1: expected a str"):
             store.replay(ids)
-        with pytest.raises(TypeError, match=r"message_ids\[1\] = 1: (expected|give) a str"):
+        with pytest.raises(TypeError, match=r"message_ids\[1\] = 1: expected a str"):
             store.skip(ids, by="me", reason="obsolete")
-        with pytest.raises(TypeError, match=r"message_id = 1: (expected|give) a str"):
+        with pytest.raises(TypeError, match=r"message_id = 1: expected a str"):
             store.find(ids[1])
 
         assert row(store, "m").status is OutboxStatus.FAILED
@@ -239,13 +239,13 @@ class DeadLetterContract(OutboxStoreBinding):
         store.mark_failed(failed(*claim_all(store)))
         nobody: Any = None
 
-        with pytest.raises(ValueError, match=r"by = '': (must not be blank|say it)"):
+        with pytest.raises(ValueError, match=r"by = '': must not be blank"):
             store.skip(["m"], by="", reason="obsolete")
-        with pytest.raises(ValueError, match=r"reason = ' .*': (must not be blank|say it)"):
+        with pytest.raises(ValueError, match=r"reason = ' .*': must not be blank"):
             store.skip(["m"], by="me", reason=" \n")
-        with pytest.raises(TypeError, match=r"by = None: (expected|give) a str"):
+        with pytest.raises(TypeError, match=r"by = None: expected a str"):
             store.skip(["m"], by=nobody, reason="obsolete")
-        with pytest.raises(ValueError, match=r"reason = '': (must not be blank|say it)"):
+        with pytest.raises(ValueError, match=r"reason = '': must not be blank"):
             store.skip([], by="me", reason="")
 
         assert row(store, "m").status is OutboxStatus.FAILED
@@ -258,9 +258,9 @@ class DeadLetterContract(OutboxStoreBinding):
         for too_small in (0, -1):
             with pytest.raises(ValueError, match=rf"limit = {too_small}: (must be )?at least 1"):
                 store.list_failed(limit=too_small)
-        with pytest.raises(TypeError, match=r"limit = '5': (expected|give) an int"):
+        with pytest.raises(TypeError, match=r"limit = '5': expected an int"):
             store.list_failed(limit=text)
-        with pytest.raises(TypeError, match=r"after_id = '5': (expected|give) an int"):
+        with pytest.raises(TypeError, match=r"after_id = '5': expected an int"):
             store.list_failed(after_id=text)
 
 
@@ -327,7 +327,7 @@ class OperatingContract(OutboxStoreBinding):
 
         with pytest.raises(ValueError, match=r"batch_size = 0: (must be )?at least 1"):
             store.purge(older_than=dt.timedelta(), batch_size=0)
-        with pytest.raises(TypeError, match=r"older_than = 7: (expected|give) a timedelta"):
+        with pytest.raises(TypeError, match=r"older_than = 7: expected a timedelta"):
             store.purge(older_than=number)
 
         assert row(store, "m").status is OutboxStatus.SENT
