@@ -14,8 +14,8 @@ import sqlalchemy as sa
 
 from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd._misuse import MisuseLog
-from pragmatic_ddd.application.events.wire_format import occurred_at_in
 from pragmatic_ddd.application.logs.log_fields import message_fields
+from pragmatic_ddd.application.payloads import occurred_at_in
 from pragmatic_ddd.domain import Job
 from pragmatic_ddd.ports import OutboxMessage
 from pragmatic_ddd.ports.consumer import ReceivedEvent

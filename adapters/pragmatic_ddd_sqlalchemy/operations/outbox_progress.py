@@ -8,9 +8,10 @@ import sqlalchemy as sa
 from pragmatic_ddd.ports.outbox_message import OutboxStatus
 from pragmatic_ddd_sqlalchemy.operations.filters import FilterSql, MessageFilter
 from pragmatic_ddd_sqlalchemy.operations.stalls import STALLED_AFTER
-from pragmatic_ddd_sqlalchemy.operations.status import StatusReport, database_time
+from pragmatic_ddd_sqlalchemy.operations.status import StatusReport
 from pragmatic_ddd_sqlalchemy.rows import utc
 from pragmatic_ddd_sqlalchemy.statements.table_access import if_readable
+from pragmatic_ddd_sqlalchemy.statements.table_sql import database_time
 from pragmatic_ddd_sqlalchemy.tables import UNCONFIRMED_AT
 
 _OPEN = MessageFilter(statuses=[OutboxStatus.PENDING, OutboxStatus.PROCESSING])

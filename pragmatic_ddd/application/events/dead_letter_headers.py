@@ -5,9 +5,9 @@ import re
 import traceback
 from typing import Final
 
-from pragmatic_ddd.application.events.retries import Failure
 from pragmatic_ddd.application.events.wire_format import DEAD_LETTER_AT
 from pragmatic_ddd.application.logs.log_lines import error_text
+from pragmatic_ddd.ports.consumer import Failure
 
 _MAX_ERROR_CHARACTERS: Final = 2000
 _SHORT_ERROR_CHARACTERS: Final = 200

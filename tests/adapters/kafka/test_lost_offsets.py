@@ -10,7 +10,7 @@ from confluent_kafka import ConsumerGroupTopicPartitions, KafkaException, Produc
 from confluent_kafka.admin import AdminClient, OffsetSpec
 
 from pragmatic_ddd.application.events.positions import has_older_backlog
-from pragmatic_ddd.application.events.wire_format import EVERYBODY
+from pragmatic_ddd.ports.consumer import EVERYBODY
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_kafka.messages import outgoing
 from tests.broker_suites.durable_brokers import Counted

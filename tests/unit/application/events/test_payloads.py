@@ -147,11 +147,16 @@ def test_the_size_limit_applies_to_the_stored_form():
         encoded(EVERY_BYTE, largest_payload_bytes=300)
 
 
-@pytest.mark.parametrize(("content_type", "data"), [(_PROTOBUF, EVERY_BYTE), (None, b"\xff")])
+@pytest.mark.parametrize(("content_type", "data"), [(_PROTOBUF, EVERY_BYTE), (None, b"text")])
 def test_an_event_is_published_without_the_outbox(content_type, data):
     message = direct_message(Scanned(aggregate_id="a", data=data), RawSerializer(content_type))
 
     assert attributes_and_body(message)[1] == data
+
+
+def test_binary_output_needs_a_content_type_without_the_outbox_too():
+    with pytest.raises(EventSerializationError, match="needs a content_type"):
+        direct_message(Scanned(aggregate_id="a", data=b"\xff"), RawSerializer(None))
 
 
 class ListingSerializer(RawSerializer):
