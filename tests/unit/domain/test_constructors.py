@@ -45,6 +45,8 @@ def test_a_dataclass_keeps_its_features(base, slots):
         Line("a", None, 10, 3, [], 1)
     with pytest.raises(TypeError, match="multiple values for argument 'id'"):
         Line("a", id="b")
+    with pytest.raises(TypeError, match="unexpected keyword argument 'total'"):
+        Line("a", None, 10, total=3)
 
 
 def test_a_dataclass_inherits_from_a_plain_dataclass():
