@@ -9,7 +9,6 @@ import attrs
 from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
-from pragmatic_ddd.ports import OutboxStatus
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_console.rendering import Routes, Visit, checking_input
 from pragmatic_ddd_console.subscriber_pages import SubscriberPages
@@ -83,12 +82,8 @@ class JobPages:
         # An id may contain "=" too, so it is tried first.
         if text and self.jobs.find_all([text]):
             return visit.redirect("/message", id=text)
-        # Released links select by the status in the outbox, which a search by field ignores.
-        status = None if "=" in text else visit.choice("status", list(OutboxStatus))
         outcome = visit.choice("outcome", list(Outcome))
-        if status == OutboxStatus.FAILED and not visit.query("after"):
-            outcome = Outcome.FAILED
-        where = visit.message_filter(None if outcome else status)
+        where = visit.message_filter()
         with checking_input():
             if "=" in text:
                 fields = parse_fields(filter(str.strip, _BEFORE_CONDITION.split(text)))
@@ -96,7 +91,7 @@ class JobPages:
             where = attrs.evolve(where, aggregate_id=text or where.aggregate_id)
             if outcome:
                 return self._search_stages(visit, where, {}, outcome)
-        return self._search_outbox(visit, where, status)
+        return self._search_outbox(visit, where)
 
     def _search_stages(
         self, visit: Visit, where: MessageFilter, fields: Mapping[str, str], outcome: str | None
@@ -116,12 +111,12 @@ class JobPages:
             aggregate_id=fields.get("aggregate_id", where.aggregate_id),
         )
 
-    def _search_outbox(self, visit: Visit, where: MessageFilter, status: str | None) -> Response:
+    def _search_outbox(self, visit: Visit, where: MessageFilter) -> Response:
         after_id = visit.number("after")
         rows = self.outbox.search(where, after_id=after_id, newest_first=True)
         entries = {entry.message.message_id: entry for entry in rows.entries}
         jobs = self.jobs.find_all(entries)
-        if where.error and not status and after_id is None:  # a subscriber's is not in the outbox
+        if where.error and after_id is None:  # a subscriber's is not in the outbox
             failed = search_by_outcome(self.jobs, Outcome.FAILED, where).jobs
             jobs = {job.message_id: job for job in failed} | jobs
         page = JobPage(
@@ -130,18 +125,16 @@ class JobPages:
             stopped_early=False,
             unreadable=0,
         )
-        is_search = not status and where != MessageFilter()
         return self._list(
             visit,
             page,
-            status=status,
             entries=entries,
-            omits_received=is_search,
+            omits_received=where != MessageFilter(),
             aggregate_id=where.aggregate_id,
         )
 
     def _list(self, visit: Visit, page: JobPage, **selection: object) -> Response:
-        values = {"outcome": None, "status": None, "entries": {}} | selection
+        values = {"outcome": None, "entries": {}} | selection
         return visit.render("messages", page=page, outcomes=possible_outcomes(self.jobs), **values)
 
     def _job(self, visit: Visit) -> Response:

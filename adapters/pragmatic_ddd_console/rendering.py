@@ -15,7 +15,6 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 
 from pragmatic_ddd.domain.events import is_default_job_key
-from pragmatic_ddd.ports import OutboxStatus
 from pragmatic_ddd_app import display
 from pragmatic_ddd_console import security, text
 from pragmatic_ddd_console.menu import Menu
@@ -154,11 +153,10 @@ class Visit:
             raise bad_request(f"{name} must be a whole number of up to 18 digits, got {value!r}")
         return int(value) if value else None
 
-    def message_filter(self, status: str | None = None) -> MessageFilter:
+    def message_filter(self) -> MessageFilter:
         """Return the filter in the query."""
         with checking_input():
             return MessageFilter(
-                statuses=[OutboxStatus(status)] if status else [],
                 event_type=self.query("event_type") or None,
                 aggregate_type=self.query("aggregate_type") or None,
                 aggregate_id=self.query("aggregate_id") or None,

@@ -54,7 +54,7 @@ def test_every_list_shows_the_fields_as_text_instead_of_a_generated_key(receipts
         "/failed",
         "/blocked",
         "/messages",
-        "/messages?status=FAILED",
+        "/messages?outcome=failed",
         "/messages?q=order_id=-1",
         "/timers",
         f"/chain?id={job_id}",
@@ -67,7 +67,7 @@ def test_every_list_shows_the_fields_as_text_instead_of_a_generated_key(receipts
         assert "order_id=-1 details=" in text_of(page), path
         assert "no-key" not in text_of(page).partition("Payload")[0], path
         assert not re.search("<i>|[\x1b\u202e]|>Sent</span>", page.text), path
-    assert JOB not in visitor.get("/messages?status=FAILED&error=other").text
+    assert JOB not in visitor.get("/messages?outcome=failed&error=other").text
     assert job_id in visitor.get("/messages?error=mailbox").text
 
 

@@ -118,20 +118,6 @@ def test_a_tab_keeps_its_filter_and_says_where_it_has_stopped(shop, monkeypatch)
     assert visitor.get("/messages?outcome=done&after=7").status_code == 400
 
 
-def test_a_released_link_selects_by_the_status_in_the_outbox(shop):
-    store_every_stage(shop)
-    visitor = visitor_of(shop.app)
-    second_id = shop.app.store.find("e1").id
-
-    def ids(query):
-        return {job_id for job_id, _ in rows_of(visitor.get(f"/messages?{query}"))}
-
-    assert ids("status=SENT") == {"d1", "unconfirmed", "sent"}
-    assert ids(f"status=SENT&after={second_id}") == {"d1"}
-    assert ids("status=FAILED") == {"e1", "f1"}
-    assert ids(f"status=FAILED&after={second_id + 1}") == {"e1"}
-
-
 def test_the_tabs_are_the_outcomes_that_the_application_can_have(new_engine):
     receipts = Receipts(new_engine(), events=[])
     receipts.enqueue(SendReceipt(order_id=-1), SendReceipt(order_id=1))

@@ -59,7 +59,7 @@ def test_search_filters_and_pages(store):
     def found(page):
         return re.findall(r'<small class="id">(\w+)<', page.text)
 
-    first = visitor.get("/messages?aggregate_id=big&status=PENDING&error=&since=2020-01-01T00:00")
+    first = visitor.get("/messages?aggregate_id=big&error=&since=2020-01-01T00:00")
 
     assert found(first) == [f"m{number}" for number in range(50, 0, -1)]
     assert found(visitor.click(first, "Older")) == ["m0"]
@@ -70,7 +70,7 @@ def test_search_filters_and_pages(store):
 
 def test_a_bulk_action_changes_only_what_was_confirmed(store, caplog, monkeypatch):
     # As logging.config.dictConfig does by default.
-    monkeypatch.setattr(logging.getLogger("pragmatic_ddd_console.audit"), "disabled", True)
+    monkeypatch.setattr(logging.getLogger("pragmatic_ddd.console.audit"), "disabled", True)
     for number in (1, 2, 3):
         dead_letter(store, f"m{number}", error=f"no shelf for SKU-{number}00")
     dead_letter(store, "other", error="too large")
@@ -216,7 +216,7 @@ def test_bad_input_gives_a_page_that_names_it(store):
     for url, status, problem in [
         ("/?window=3y", 400, "window must be one of 5min"),
         ("/?done=drop", 400, "done must be one of"),
-        ("/messages?status=lost", 400, "status must be one of"),
+        ("/messages?outcome=lost", 400, "outcome must be one of"),
         ("/messages?after=99999999999999999999", 400, "after must be a whole number"),
         ("/messages?since=yesterday", 400, "since must be a time"),
         ("/messages?since=0001-01-01T00:00%2B09:00", 400, "since must be a time"),
@@ -255,7 +255,7 @@ def test_the_console_works_behind_a_proxy_that_removes_a_prefix(store):
 def test_an_async_engine_works(store):
     dead_letter(store, "m1")
     engine = create_async_engine(store.engine.url.set(drivername="sqlite+aiosqlite"))
-    app = Application(engine, metadata=sa.MetaData(), events=[Paid])
+    app = Application.service("shop", engine, metadata=sa.MetaData(), events=[Paid])
     visitor = visitor_of(app)
 
     visitor.submit(visitor.click(visitor.get("/"), "Replay"))
