@@ -9,7 +9,7 @@ from pragmatic_ddd_sqlalchemy.migrations import create_tables, drop_tables
 revision = "0001"
 down_revision = None
 
-LIBRARY_TABLES = ("outbox_message", "inbox_message", "inbox_watermark")
+LIBRARY_TABLES = ("outbox_message",)
 
 
 def upgrade() -> None:
