@@ -20,7 +20,7 @@ _PAGES = sorted(
 )
 _GROUP_PAGES = [
     *sorted(_DOCS.glob("topics/*.md")),
-    *(_DOCS / folder / "index.md" for folder in ("limits", "reference", "second-ways")),
+    *(_DOCS / folder / "index.md" for folder in ("limits", "reference")),
 ]
 _SOURCE_FOLDERS = ("pragmatic_ddd", "adapters", "examples")
 _SOURCE_SUFFIXES = {".html", ".json", ".py", ".toml", ".yml"}

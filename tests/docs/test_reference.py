@@ -27,7 +27,7 @@ def test_only_the_pages_about_releases_name_a_release() -> None:
     changelog = (docs.parent / "CHANGELOG.md").read_text(encoding="utf-8")
     # A development release has a row of a table instead of a heading.
     released = re.findall(r"^(?:##|\|) (\d+\.\d+\.\d+)", changelog, re.MULTILINE)
-    exempt = ("adr/", "reference/benchmarks.md", "upgrading-older.md")
+    exempt = ("adr/", "reference/benchmarks.md")
 
     mentions = []
     for page in sorted(docs.rglob("*.md")):

@@ -35,12 +35,12 @@ class Service:
         if keys:
             options["serializer"] = self.serializer_class(EventTypeRegistry(Registered), keys)
         metadata = sa.MetaData()
-        app = Application(
+        app = Application.service(
+            "customers",
             self.engine,
             metadata=metadata,
             events=[Registered],
             routers=routers,
-            durable=True,
             archive=True,
             **options,
         )

@@ -20,7 +20,7 @@ def greet(job: Greet) -> None:
 
 engine = sa.create_engine("sqlite:///shop.db")
 metadata = sa.MetaData()
-app = Application(engine, metadata=metadata, routers=[router], durable=True)
+app = Application.service("shop", engine, metadata=metadata, routers=[router])
 metadata.create_all(engine)
 with orm.Session(engine) as session, session.begin():
     enqueue(session, Greet())
