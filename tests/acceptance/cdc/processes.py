@@ -7,6 +7,7 @@ import multiprocessing
 import os
 import random
 import signal
+import threading
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -16,7 +17,13 @@ import attrs
 import sqlalchemy as sa
 from sqlalchemy import orm
 
-from tests.acceptance.cdc.shop import JOURNAL, Order, OrderChanged, Shop
+from pragmatic_ddd.application.inbox import once
+from pragmatic_ddd_kafka import KafkaConfig, KafkaEventManager
+from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
+from pragmatic_ddd_sqlalchemy import SqlAlchemyInbox
+from tests.acceptance.cdc.shop import INBOX, JOURNAL, Order, OrderChanged, Shop
+from tests.support import servers
+from tests.support.brokers.topics import only
 
 HOT_ORDERS = [f"hot-{number}" for number in range(5)]
 
@@ -44,7 +51,7 @@ class Processes:
         """Start a process, after stopping the previous one of that name."""
         self.stop(name)
         context = multiprocessing.get_context("forkserver")
-        context.set_forkserver_preload([__name__, "pragmatic_ddd_kafka", "psycopg"])
+        context.set_forkserver_preload([__name__, "psycopg"])
         process = context.Process(target=_main, args=(self._log(name), work, arguments))
         process.start()
         self._running[name] = process
@@ -117,13 +124,19 @@ def relay(shop: Shop) -> None:
 
 def consume(shop: Shop) -> None:
     """Append each event to the journal, behind an inbox that does not hide reordering."""
-    app = shop.application()
 
-    @app.subscriber("journal", inbox=True)
     def record(event: OrderChanged, session: orm.Session) -> None:
         session.execute(JOURNAL.insert(), {"order_id": event.aggregate_id, "step": event.step})
 
-    app.run(roles=["consume"])
+    inbox = SqlAlchemyInbox(orm.sessionmaker(sa.create_engine(shop.database)), INBOX)
+    config = KafkaConfig(bootstrap_servers=servers.kafka_bootstrap(), consumer_group=shop.group)
+    serializer = OrjsonEventSerializer(EventTypeRegistry(OrderChanged))
+    events = KafkaEventManager(config, serializer, only(shop.name))
+    events.register_subscriber("journal", OrderChanged, once(inbox, "journal", record))
+    is_stopping = threading.Event()
+    signal.signal(signal.SIGTERM, lambda *_: is_stopping.set())
+    with events:
+        is_stopping.wait()
 
 
 class _RollbackError(Exception):

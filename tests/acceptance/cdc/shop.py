@@ -12,7 +12,7 @@ from sqlalchemy import orm
 
 from pragmatic_ddd import AggregateRoot, DomainEvent
 from pragmatic_ddd_app import Application
-from pragmatic_ddd_sqlalchemy import Versioned
+from pragmatic_ddd_sqlalchemy import Versioned, inbox_table
 from tests.support import servers
 
 _VARIABLE = "CDC_SHOP"
@@ -42,6 +42,7 @@ class Order(Base, Versioned, AggregateRoot, name="cdc.order"):
         )
 
 
+INBOX = inbox_table(Base.metadata)
 # It has no unique key, so an event that is applied twice leaves two rows.
 JOURNAL = sa.Table(
     "journal",
@@ -78,14 +79,14 @@ class Shop:
 
     def application(self) -> Application[sa.Engine]:
         """Return an application with a new engine, and without roles or subscribers."""
-        return Application(
+        return Application.service(
+            "shop",
             sa.create_engine(self.database),
             metadata=Base.metadata,
             events=[OrderChanged],
             broker=f"kafka://{servers.kafka_bootstrap()}",
             topic=self.name,
             group=self.group,
-            source="/shop",
             roles=[],
             settings={"cdc.name": self.name, **self.settings},
         )

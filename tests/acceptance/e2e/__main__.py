@@ -1,6 +1,7 @@
 """Run each database and broker pair and the other parts, and write build/e2e.json."""
 
 import argparse
+import itertools
 import json
 import subprocess
 import sys
@@ -14,6 +15,7 @@ from tests.support.brokers.catalogue import NAMES, broker
 
 _REPORT = Path("build/e2e.json")
 _DATABASES = ("postgresql", "mariadb", "sqlite")
+_NATIVE_SENDER = "rocketmq_native"  # a further run of the part "rocketmq"
 _WEB = "web"
 _WEB_BROKERS = ("kafka", "redis")
 _DURABLE = "durable"
@@ -28,6 +30,7 @@ _COLUMNS = (
     "failed",
     "sent_by_eager",
     "sent_by_relay",
+    "sent_natively",
 )
 
 # By part, database and broker; for the durable part, only by broker.
@@ -72,16 +75,25 @@ def _run_pairs(brokers: list[str], report: Report) -> list[str]:
     for service in services(["postgresql", "mariadb", *needed]):
         service.start()
     problems: list[str] = []
-    print(f"{'':42}" + "".join(f"{column:>15}" for column in _COLUMNS), flush=True)
+    pairs = list(itertools.product(_DATABASES, brokers))
+    if "rocketmq" in brokers:
+        pairs.append(("postgresql", _NATIVE_SENDER))
+    print(f"{'':44}" + "".join(f"{column:>15}" for column in _COLUMNS), flush=True)
     for part, broker_stopped in (("plain", False), ("broker_stopped", True)):
-        for database in _DATABASES:
-            for over in brokers:
-                figures = run_part(part, database, over, broker_stopped=broker_stopped)
-                where = f"{part} {database} {over}"
-                problems += [f"{where}: {rule}" for rule in broken_rules(where, figures)]
-                report.setdefault(part, {}).setdefault(database, {})[over] = figures
-                row = "".join(f"{figures[column]:>15}" for column in _COLUMNS)
-                print(f"{part:16}{database:12}{over:14}{row}", flush=True)
+        for database, over in pairs:
+            has_native_sender = over == _NATIVE_SENDER
+            figures = run_part(
+                part,
+                database,
+                "rocketmq" if has_native_sender else over,
+                broker_stopped=broker_stopped,
+                has_native_sender=has_native_sender,
+            )
+            where = f"{part} {database} {over}"
+            problems += [f"{where}: {rule}" for rule in broken_rules(where, figures)]
+            report.setdefault(part, {}).setdefault(database, {})[over] = figures
+            row = "".join(f"{figures[column]:>15}" for column in _COLUMNS)
+            print(f"{part:16}{database:12}{over:16}{row}", flush=True)
     return problems
 
 
@@ -144,6 +156,7 @@ def _run_lifecycle(report: Report) -> list[str]:
 def broken_rules(where: str, figures: Figures) -> list[str]:
     """Return the rules that a run's figures break. ``where`` is its part, database and broker."""
     expected = {"stored": 5000, "received": 5000, "overtaken": 0, "failed": 0}
+    expected["sent_natively"] = 5000 if where.endswith(_NATIVE_SENDER) else 0
     if where.startswith("plain"):
         expected["duplicates"] = 0
     broken = [
@@ -151,7 +164,8 @@ def broken_rules(where: str, figures: Figures) -> list[str]:
         for name, value in expected.items()
         if figures[name] != value
     ]
-    if where == "plain postgresql rocketmq" and figures["sent_by_eager"] < 4000:
+    must_be_eager = where in ("plain postgresql rocketmq", f"plain postgresql {_NATIVE_SENDER}")
+    if must_be_eager and figures["sent_by_eager"] < 4000:
         broken.append(f"sent_by_eager is {figures['sent_by_eager']}, below 4000")
     return broken
 

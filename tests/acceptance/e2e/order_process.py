@@ -12,6 +12,7 @@ from pragmatic_ddd.application.outbox.eager.publisher import EagerOutboxPublishe
 from pragmatic_ddd.errors import ConcurrencyError, EventPublishError, OutboxStoreError
 from pragmatic_ddd_sqlalchemy import SqlAlchemyUnitsOfWork
 from tests.acceptance.e2e.model import Order, Probe, map_order
+from tests.acceptance.e2e.native_sends import record_native_sends
 from tests.acceptance.e2e.part import ORDERS, PROBES, Part
 from tests.acceptance.e2e.wiring import Wiring
 from tests.acceptance.tally import arrivals
@@ -22,6 +23,7 @@ PROBE_DEADLINE_SECONDS = 120
 
 def main() -> int:
     part = Part.of_this_process()
+    record_native_sends(part.native_sends_log)
     wiring = Wiring.of(part)
     map_order(wiring.orders)
     wiring.events.start()

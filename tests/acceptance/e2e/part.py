@@ -26,6 +26,7 @@ class Part:
         name: Unique; makes the names of tables, topic and consumer group.
         folder: Where the processes leave what they counted.
         transactions: How many there are to commit; five events in two of them.
+        has_native_sender: Whether RocketMQ's events are sent with ``rocketmq.sender = native``.
     """
 
     database_url: str
@@ -33,6 +34,7 @@ class Part:
     name: str
     folder: str
     transactions: int = TRANSACTIONS
+    has_native_sender: bool = False
 
     @classmethod
     def of_this_process(cls) -> Self:
@@ -69,6 +71,10 @@ class Part:
     @property
     def received_log(self) -> Path:
         return Path(self.folder) / "received.jsonl"
+
+    @property
+    def native_sends_log(self) -> Path:
+        return Path(self.folder) / "native_sends.txt"
 
     def counts(self, process: str) -> Path:
         return Path(self.folder) / f"{process}.json"

@@ -1,10 +1,13 @@
-"""The relay configuration passed to ``python -m pragmatic_ddd_relay``."""
+"""The relay process, wired by hand."""
 
 import json
+import logging
+import sys
 
 import attrs
 
-from pragmatic_ddd_relay import RelayApplication
+from pragmatic_ddd.application.outbox import RelayApplication, RelayService
+from tests.acceptance.e2e.native_sends import record_native_sends
 from tests.acceptance.e2e.part import Part
 from tests.acceptance.e2e.wiring import Wiring
 
@@ -22,9 +25,16 @@ class CountsWritten:
         self.part.counts("relay").write_text(json.dumps(self.wiring.counts()))
 
 
-def application() -> RelayApplication:
+def main() -> int:
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     part = Part.of_this_process()
+    record_native_sends(part.native_sends_log)
     wiring = Wiring.of(part)
-    return RelayApplication(
+    application = RelayApplication(
         relay=wiring.relay(), lifecycles=(wiring.events, CountsWritten(part, wiring))
     )
+    return RelayService(application=application).run()
+
+
+if __name__ == "__main__":
+    sys.exit(main())

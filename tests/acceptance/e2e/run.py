@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from tests.acceptance.e2e.native_sends import count_native_sends
 from tests.acceptance.e2e.part import TRANSACTIONS, Part
 from tests.acceptance.e2e.wiring import Wiring
 from tests.acceptance.tally import arrivals, tally
@@ -32,6 +33,7 @@ def run_part(
     over: str = "rocketmq",
     *,
     broker_stopped: bool,
+    has_native_sender: bool = False,
     transactions: int = TRANSACTIONS,
     away_seconds: float = _OUTAGE_SECONDS,
 ) -> Figures:
@@ -42,6 +44,7 @@ def run_part(
         database: ``postgresql``, ``mariadb`` or ``sqlite``.
         over: The broker, by its name.
         broker_stopped: Whether the broker is killed when a quarter of the events has arrived.
+        has_native_sender: Whether librocketmq sends, instead of RocketMQ's built-in sender.
         transactions: How many to commit.
         away_seconds: How long the broker stays away then.
 
@@ -58,6 +61,7 @@ def run_part(
         name=f"{name}_{secrets.token_hex(6)}",
         folder=str(folder),
         transactions=transactions,
+        has_native_sender=has_native_sender,
     )
     used = broker(over)
     used.create_topic(part.topic)
@@ -67,7 +71,7 @@ def run_part(
     try:
         with (
             _process(part, used, "consumer", "tests.acceptance.e2e.consumer_process"),
-            _process(part, used, "relay", "pragmatic_ddd_relay", *_RELAY),
+            _process(part, used, "relay", "tests.acceptance.e2e.relay_process"),
             _process(part, used, "orders", "tests.acceptance.e2e.order_process") as orders,
         ):
             if broker_stopped:
@@ -83,9 +87,6 @@ def run_part(
         wiring.engine.dispose()
 
 
-_RELAY = ("run", "--app", "tests.acceptance.e2e.relay_process:application")
-
-
 def _database_url(database: str, folder: Path) -> str:
     urls = {
         "postgresql": servers.postgresql_url(),
@@ -96,13 +97,11 @@ def _database_url(database: str, folder: Path) -> str:
 
 
 @contextlib.contextmanager
-def _process(
-    part: Part, used: Broker, name: str, module: str, *arguments: str
-) -> Iterator[subprocess.Popen[bytes]]:
+def _process(part: Part, used: Broker, name: str, module: str) -> Iterator[subprocess.Popen[bytes]]:
     """Run a module in a subprocess. Stop it with SIGTERM, and with SIGKILL if necessary."""
     with (Path(part.folder) / f"{name}.log").open("ab") as log:
         process = subprocess.Popen(
-            [str(used.python), "-m", module, *arguments],
+            [str(used.python), "-m", module],
             env=part.environment(),
             stdin=subprocess.DEVNULL,
             stdout=log,
@@ -168,4 +167,5 @@ def _figures(part: Part, wiring: Wiring) -> Figures:
         "failed": by_status.get("FAILED", 0),
         "sent_by_eager": json.loads(part.counts("orders").read_text())["eager"],
         "sent_by_relay": json.loads(part.counts("relay").read_text())["relay"],
+        "sent_natively": count_native_sends(part.native_sends_log),
     }

@@ -14,6 +14,7 @@ from pragmatic_ddd.application.outbox.relay.loop import OutboxRelay
 from pragmatic_ddd.ports import IEventManager, PublishPath
 from pragmatic_ddd_local import CountingMetrics
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
+from pragmatic_ddd_rocketmq import RocketMqConfig
 from pragmatic_ddd_sqlalchemy import (
     SqlAlchemyOutbox,
     SqlAlchemyOutboxStore,
@@ -22,6 +23,7 @@ from pragmatic_ddd_sqlalchemy import (
 )
 from tests.acceptance.e2e.model import OrderChanged, Probe, order_table
 from tests.acceptance.e2e.part import Part
+from tests.support import servers
 from tests.support.brokers.broker import Lane
 from tests.support.brokers.catalogue import broker
 
@@ -66,6 +68,10 @@ class Wiring:
         event_types = EventTypeRegistry(Probe, OrderChanged)
         serializer = OrjsonEventSerializer(event_types)
         metrics = CountingMetrics()
+        lane = Lane(topic=part.topic, group=consumer_group, folder=part.folder)
+        events = broker(part.broker).events(lane, serializer, metrics)
+        if part.broker == "rocketmq":
+            events = attrs.evolve(events, config=_rocketmq_config(part, consumer_group))
         return cls(
             part=part,
             engine=engine,
@@ -73,11 +79,7 @@ class Wiring:
             outbox=outbox,
             store=SqlAlchemyOutboxStore(engine, outbox),
             encoding=EventEncoding(serializer=serializer),
-            events=broker(part.broker).events(
-                Lane(topic=part.topic, group=consumer_group, folder=part.folder),
-                serializer,
-                metrics,
-            ),
+            events=events,
             metrics=metrics,
         )
 
@@ -109,6 +111,18 @@ class Wiring:
 
     def has_unsent_rows(self) -> bool:
         return bool({"PENDING", "PROCESSING"} & self.rows_by_status().keys())
+
+
+def _rocketmq_config(part: Part, consumer_group: str | None) -> RocketMqConfig:
+    """Name a sender only if it is the native one, so that the other runs check the default."""
+    config = RocketMqConfig(
+        name_server=servers.rocketmq_name_server(), consumer_group=consumer_group
+    )
+    if not part.has_native_sender:
+        return config
+    library = servers.rocketmq_library()
+    library_path = None if library is None else str(library)
+    return attrs.evolve(config, sender="native", library=library_path, log_folder=part.folder)
 
 
 def _engine(url: str) -> sa.Engine:

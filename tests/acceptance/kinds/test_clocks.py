@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 
 import pragmatic_ddd.application
-import pragmatic_ddd_relay
 import pragmatic_ddd_sqlalchemy
 from pragmatic_ddd.application.background.threads import WakeUp
 from pragmatic_ddd.application.outbox import OutboxRelay, OutboxRelayConfig
@@ -35,9 +34,7 @@ def _wall_clock_readings(file: Path) -> list[str]:
     ]
 
 
-@pytest.mark.parametrize(
-    "package", [pragmatic_ddd.application, pragmatic_ddd_relay, pragmatic_ddd_sqlalchemy]
-)
+@pytest.mark.parametrize("package", [pragmatic_ddd.application, pragmatic_ddd_sqlalchemy])
 def test_the_outbox_reads_no_wall_clock(package: object) -> None:
     (folder,) = package.__path__  # type: ignore[attr-defined]  # it is a package
     excluded = {Path(folder, name) for name in _NOT_THE_OUTBOX}

@@ -17,7 +17,6 @@ from tests.acceptance.pip_only import servers
 from tests.acceptance.pip_only.checkout import check_checkout
 from tests.acceptance.pip_only.servers import ADMIN, NAME_SERVER, PROXY, USER
 from tests.services.process import run
-from tests.support import servers as shared
 
 _HERE = Path(__file__).parent
 _ROOT = _HERE.parents[2]
@@ -86,7 +85,6 @@ class Part:
         self._check("topics create again", statuses("bare", _REMOTING, "billing") == ["exists"] * 3)
         expected = ["exists", "created", "created"]
         self._check("a second group", statuses("bare", _REMOTING, "audit") == expected)
-        self._check("a third group", statuses("bare", _REMOTING, "ledger") == expected)
         if servers.has_proxy(self.version):
             self._check("a gRPC group", statuses("grpc", _GRPC, "warehouse") == expected)
 
@@ -108,16 +106,11 @@ class Part:
         account = attrs.astuple(USER) if self.has_acl else ()
         java = [*servers.java_command(self.version, self.folder), str(_HERE / "Reader.java")]
         command = ["shop.py", "consume", str(len(published))]
-        native = {
-            "ROCKETMQ_CONSUMER": "native",
-            "ROCKETMQ_LIBRARY": str(shared.rocketmq_library() or ""),
-        }
         read = {
             "Java client": self._run(
                 [*java, NAME_SERVER.address, "shop-events", "audit", *account]
             ),
             "built-in consumer": self._python("bare", command, _REMOTING, "billing", USER),
-            "native consumer": self._python("native", command, _REMOTING, "ledger", USER, **native),
         }
         if servers.has_proxy(self.version):
             read["gRPC consumer"] = self._python("grpc", command, _GRPC, "warehouse", USER)

@@ -13,11 +13,20 @@ from pathlib import Path
 import sqlalchemy as sa
 
 from pragmatic_ddd import DomainEvent
+from pragmatic_ddd.application.configuration import (
+    EnvironmentConfigurationSource,
+    LayeredConfigurationSource,
+    MappingConfigurationSource,
+)
+from pragmatic_ddd.application.events import ConfigurableTopicResolver
 from pragmatic_ddd_app import Application
-from pragmatic_ddd_rocketmq import leave_process
+from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
+from pragmatic_ddd_rocketmq import RocketMqConfig, RocketMqEventManager
+from pragmatic_ddd_rocketmq_grpc import RocketMqGrpcConfig, RocketMqGrpcEventManager
 
 AGGREGATES = ["order-1", "order-2", "订单-😀", "long-" * 30, *(f"other-{n}" for n in range(6))]
 EVENTS_PER_RUN = 200
+TOPIC = "shop-events"
 
 
 class OrderPaid(DomainEvent, name="shop.order.paid"):
@@ -27,12 +36,14 @@ class OrderPaid(DomainEvent, name="shop.order.paid"):
 
 engine, metadata = sa.create_engine(f"sqlite:///{os.environ['SHOP_DATABASE']}"), sa.MetaData()
 group = os.environ["SHOP_GROUP"] or None
-app = Application(
+broker = os.environ["SHOP_BROKER"]
+app = Application.service(
+    "shop",
     engine,
     metadata=metadata,
     events=[OrderPaid],
-    broker=os.environ["SHOP_BROKER"],
-    topic="shop-events",
+    broker=broker,
+    topic=TOPIC,
     group=group,
 )
 metadata.create_all(engine)
@@ -45,7 +56,7 @@ def remember(event: OrderPaid):
         arrival.notify()
 
 
-if group:
+if group:  # for `topics create`
     app.subscriber("remember")(remember)
 
 
@@ -71,15 +82,34 @@ def publish(first):
 
 
 def consume(count):
-    with app, arrival:
+    """The consumer is wired by hand, because a durable subscriber would hide duplicates."""
+    events = create_event_manager()
+    events.register_subscriber("remember", OrderPaid, remember)
+    with events, arrival:
         arrival.wait_for(lambda: len(seen) >= count, timeout=120)
+
+
+def create_event_manager():
+    scheme, _, address = broker.partition("://")
+    values = {"event.topic.default": TOPIC}
+    if scheme == "rocketmq":
+        config_class = RocketMqConfig
+        manager_class = RocketMqEventManager
+        values["rocketmq.consumer-group"] = group
+    else:
+        config_class = RocketMqGrpcConfig
+        manager_class = RocketMqGrpcEventManager
+        values["rocketmq-grpc.consumer-group"] = group
+        values["rocketmq-grpc.endpoints"] = address
+    settings = LayeredConfigurationSource(
+        [EnvironmentConfigurationSource(), MappingConfigurationSource(values)]
+    )
+    serializer = OrjsonEventSerializer(EventTypeRegistry(OrderPaid))
+    topics = ConfigurableTopicResolver(settings)
+    return manager_class(config_class.bind(settings), serializer, topics)
 
 
 if __name__ == "__main__":
     {"publish": publish, "consume": consume}[sys.argv[1]](int(sys.argv[2]))
-    is_native = os.environ.get("ROCKETMQ_CONSUMER") == "native"
-    assert ("librocketmq" in Path("/proc/self/maps").read_text()) == is_native
+    assert "librocketmq" not in Path("/proc/self/maps").read_text()
     sys.stdout.write(json.dumps(seen) + "\n")
-    sys.stdout.flush()
-    if is_native:
-        leave_process()

@@ -41,7 +41,7 @@ SHORTEST_JUDGED_RUN = max(limit.steady_from for limit in LIMITS.values()) + 15
 
 def is_bounded(table: str) -> bool:
     """Return whether a table belongs to the library, and must not keep growing."""
-    return table.startswith(("outbox", "inbox", "durable")) and table != ARCHIVE
+    return table.startswith(("outbox", "durable")) and table != ARCHIVE
 
 
 def sample(minute: float, process_ids: Mapping[str, int], engine: sa.Engine) -> Sample:

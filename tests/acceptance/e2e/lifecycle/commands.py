@@ -12,7 +12,7 @@ _BROKER = "change-the-broker.md"
 _RESTORE = "restore.md"
 _REMOVE = "pragmatic-ddd subscribers remove"
 _RENAME = "pragmatic-ddd subscribers rename warehouse packing"
-_MOVE = "pragmatic-ddd subscribers move --from-group outbox_message --app shop:app"
+_MOVE = "pragmatic-ddd subscribers move --from-group shop --app shop:app"
 
 
 class Command(enum.Enum):

@@ -11,6 +11,8 @@ from sqlalchemy import orm
 from pragmatic_ddd import AggregateRoot, DomainEvent
 from pragmatic_ddd_sqlalchemy import Versioned
 
+SERVICE = "shop"
+
 _VARIABLE = "PRAGMATIC_DDD_E2E_RELEASE"
 
 

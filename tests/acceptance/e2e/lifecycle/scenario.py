@@ -38,7 +38,7 @@ class Scenario:
         self.engine = self.create_database()
         release = model.Release(database_url=url_of(self.engine), fault_file=str(self._fault_file))
         self.deployment = Deployment(release, folder, omitted)
-        self.traffic = Traffic(self._application(self.engine, roles=[], durable=True))
+        self.traffic = Traffic(self._application(model.SERVICE, self.engine, roles=[]))
 
     def create_database(self) -> sa.Engine:
         engine = sa.create_engine(
@@ -53,7 +53,7 @@ class Scenario:
     def move_traffic_upstream(self) -> None:
         """From now on, another service with its own database publishes the events."""
         upstream = self._application(
-            self.create_database(), broker=broker("rocketmq").url, topic=self.topic
+            "storefront", self.create_database(), broker=broker("rocketmq").url, topic=self.topic
         )
         self.traffic.switch_to(self._stack.enter_context(upstream))
 
@@ -103,8 +103,10 @@ class Scenario:
         calls = audit.committed_calls(self.engine)
         return {"calls": len(calls), **audit.violations(calls, self.traffic.expected())}
 
-    def _application(self, engine: sa.Engine, **arguments: object) -> Application[Any]:
-        app = Application(engine, metadata=model.Base.metadata, events=model.EVENTS, **arguments)
+    def _application(self, name: str, engine: sa.Engine, **arguments: object) -> Application[Any]:
+        app = Application.service(
+            name, engine, metadata=model.Base.metadata, events=model.EVENTS, **arguments
+        )
         self._stack.callback(app.store.close)
         model.Base.metadata.create_all(engine)
         return app

@@ -8,7 +8,7 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 
 from pragmatic_ddd import Saga, handles, starts_with
-from pragmatic_ddd_app import Application, Retry, RetryLater
+from pragmatic_ddd_app import Application, Retry, RetryLater, Router
 from pragmatic_ddd_sqlalchemy import Versioned
 from tests.acceptance.e2e.lifecycle import model
 from tests.support.brokers.catalogue import broker
@@ -54,12 +54,14 @@ def _broker_arguments() -> dict[str, Any]:
     return {"broker": broker("rocketmq").url, "topic": topic, "group": group_of(topic)}
 
 
-app = Application(
+_router = Router()
+_router.saga(Checkout)
+app = Application.service(
+    model.SERVICE,
     sa.create_engine(_RELEASE.database_url),
     metadata=model.Base.metadata,
     events=model.EVENTS,
-    durable=True,
-    sagas=[Checkout],
+    routers=[_router],
     **_broker_arguments(),
 )
 

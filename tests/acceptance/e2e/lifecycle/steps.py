@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 from tests.acceptance.e2e.lifecycle import audit
 from tests.acceptance.e2e.lifecycle.commands import Command
+from tests.acceptance.e2e.lifecycle.model import SERVICE
 from tests.acceptance.e2e.lifecycle.scenario import Scenario, url_of
 from tests.support import servers
 from tests.support.brokers.topics import group_of
@@ -66,11 +67,12 @@ def _rename(scenario: Scenario, names: dict[str, str]) -> None:
 
 
 def _add_broker(scenario: Scenario) -> None:
+    """The group on the broker differs from the service's name, so the stored work must move."""
     scenario.change_release(topic=scenario.topic)
     with scenario.traffic.running():
         scenario.accumulate_work()
         scenario.deployment.follow(Command.CREATE_TOPICS)
-        _expect_advice(scenario, "subscribers move --from-group outbox_message")
+        _expect_advice(scenario, f"subscribers move --from-group {SERVICE}")
         scenario.deployment.follow(Command.PREVIEW_MOVE)
     _stop(scenario)
     scenario.deployment.follow(Command.MOVE)

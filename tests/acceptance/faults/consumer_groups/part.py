@@ -64,7 +64,7 @@ _TOPICS = (
 
 
 def run(*, quick: bool, folder: Path) -> dict[str, Any]:
-    """Stop, kill and freeze broker-a while a plain and a durable group consume each topic.
+    """Stop, kill and freeze broker-a while a hand-wired and a durable group consume each topic.
 
     Args:
         quick: Whether the outages are short.

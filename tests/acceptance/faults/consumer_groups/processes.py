@@ -5,6 +5,7 @@ import logging
 import signal
 import threading
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -14,10 +15,13 @@ from sqlalchemy import orm
 
 from pragmatic_ddd import DomainEvent
 from pragmatic_ddd_app import Application
+from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
+from pragmatic_ddd_rocketmq import RocketMqConfig, RocketMqEventManager
 from pragmatic_ddd_sqlalchemy import durable_tables, outbox_table
+from tests.support.brokers.topics import only
 
 AGGREGATES = 20
-GROUPS = ("plain", "durable")
+GROUPS = ("by_hand", "durable")
 
 METADATA = sa.MetaData()
 OUTBOX = outbox_table(METADATA)
@@ -35,7 +39,6 @@ JOURNAL = sa.Table(
 
 _COMMIT_INTERVAL_SECONDS = 0.2  # leaves capacity for the backlog on a small machine
 _SETTINGS = {
-    "rocketmq.sender": "builtin",
     # The publisher resumes promptly, so that the recovery times are the consumers'.
     "outbox.poll-interval": "400ms",
     "outbox.backoff-cap": "1s",
@@ -47,6 +50,9 @@ class Numbered(DomainEvent, name="consumer-groups.numbered"):
 
     number: int
     raised_at: float
+
+
+_Handler = Callable[[Numbered, orm.Session], None]
 
 
 def aggregate_of(number: int) -> str:
@@ -63,6 +69,7 @@ class Processes:
 
     def publish(self, stop_file: Path) -> None:
         """Commit events until the file exists, delete it, and relay until killed."""
+        _log_to_standard_error()
         with self._application(roles="write,relay") as app:
             for number in itertools.takewhile(lambda _: not stop_file.exists(), itertools.count()):
                 aggregate = aggregate_of(number)
@@ -75,8 +82,7 @@ class Processes:
 
     def consume(self, group: str, member: int, ready_file: Path) -> None:
         """Append each event to the journal, until SIGTERM."""
-        is_durable = group == "durable"
-        app = self._application(roles="consume", group=f"{self.topic}-{group}", durable=is_durable)
+        _log_to_standard_error()
 
         def record(event: Numbered, session: orm.Session) -> None:
             insert = JOURNAL.insert().values(
@@ -87,19 +93,34 @@ class Processes:
             )
             session.execute(insert)
 
-        def record_without_inbox(event: Numbered) -> None:
-            with orm.Session(app.engine) as session, session.begin():
-                record(event, session)
-
-        app.subscriber("journal")(record if is_durable else record_without_inbox)
+        create_consumer = self._durable_consumer if group == "durable" else self._consumer_by_hand
+        consumer = create_consumer(f"{self.topic}-{group}", record)
         is_stopping = threading.Event()
         signal.signal(signal.SIGTERM, lambda *_: is_stopping.set())
-        with app:
+        with consumer:
             ready_file.touch()
             is_stopping.wait()
 
+    def _durable_consumer(self, group: str, record: _Handler) -> Application[sa.Engine]:
+        app = self._application(roles="consume", group=group)
+        app.subscriber("journal")(record)
+        return app
+
+    def _consumer_by_hand(self, group: str, record: _Handler) -> RocketMqEventManager:
+        """It has no inbox, so the journal shows each delivery of the broker."""
+        sessions = orm.sessionmaker(sa.create_engine(self.database_url))
+
+        def record_in_transaction(event: Numbered) -> None:
+            with sessions.begin() as session:
+                record(event, session)
+
+        config = RocketMqConfig(name_server=self.name_server, consumer_group=group)
+        serializer = OrjsonEventSerializer(EventTypeRegistry(Numbered))
+        events = RocketMqEventManager(config, serializer, only(self.topic))
+        events.register_subscriber("journal", Numbered, record_in_transaction)
+        return events
+
     def _application(self, **arguments: Any) -> Application[sa.Engine]:  # noqa: ANN401  # forwarded
-        logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s", force=True)
         return Application.service(
             "shop",
             sa.create_engine(self.database_url),
@@ -110,3 +131,7 @@ class Processes:
             settings=_SETTINGS,
             **arguments,
         )
+
+
+def _log_to_standard_error() -> None:
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s", force=True)

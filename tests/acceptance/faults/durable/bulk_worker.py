@@ -1,6 +1,6 @@
 """A worker that also sends mails: jobs whose handler has no session.
 
-This file also runs as a script on an export of 1.0.0rc1, so it may only import what that has.
+This file also runs as a script on an export of 1.0.0rc2, so it may only import what that has.
 """
 
 import asyncio
@@ -68,11 +68,9 @@ class BulkWorker(Worker):
 
     def _application(self) -> Application[Any]:
         url = sa.make_url(self.database_url)
-        app = Application(
+        app = self.new_application(
             create_async_engine(async_url(url)) if self.is_async else sa.create_engine(url),
-            metadata=shop.Base.metadata,
             events=[shop.Changed, shop.Invoiced, SendMail],
-            durable=True,
             roles=self.roles,
             settings=_SETTINGS,
         )

@@ -6,9 +6,8 @@ from collections.abc import Callable, Iterator
 
 import sqlalchemy as sa
 
-from pragmatic_ddd_app import Application
 from tests.acceptance.faults.children import Child
-from tests.acceptance.faults.durable import bulk_worker, shop
+from tests.acceptance.faults.durable import bulk_worker
 from tests.acceptance.faults.durable.bulk_worker import BulkWorker, SendMail, mails_of
 from tests.acceptance.faults.durable.mixed_releases import (
     exec_old_worker,
@@ -26,7 +25,7 @@ _LIVE_CALLS = 12  # that a worker must finish before it is killed
 
 
 def bulks(run: Run) -> None:
-    """The current code is killed thrice, twice before a shared commit; then 1.0.0rc1 is killed."""
+    """The current code is killed thrice, twice before a shared commit; then 1.0.0rc2 is killed."""
     fields = fields_of(run.worker)
     current_worker = BulkWorker(folder=run.folder, is_current=True, **fields)
     with old_release() as export, contextlib.closing(_Mails(run)) as mails:
@@ -73,9 +72,7 @@ class _Mails:
         self.expected: set[Call] = set()
         self._run = run
         self._step = 0
-        self._app = Application(
-            run.engine, metadata=shop.Base.metadata, events=[SendMail], durable=True, roles=[]
-        )
+        self._app = run.worker.new_application(run.engine, events=[SendMail], roles=[])
         self._app.subscriber("mails", event_type=SendMail)(lambda _mail: None)
 
     def close(self) -> None:

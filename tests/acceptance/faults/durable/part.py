@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from tests.acceptance.faults.children import Child
 from tests.acceptance.faults.durable.run import Run
-from tests.acceptance.faults.durable.scenarios import SCENARIOS, WITH_PLAIN_CONSTRUCTOR
+from tests.acceptance.faults.durable.scenarios import SCENARIOS, WAL_SCENARIO
 from tests.acceptance.faults.durable.verdict import VIOLATIONS
 from tests.acceptance.faults.durable.worker import Worker
 from tests.support.brokers.catalogue import broker
@@ -66,8 +66,9 @@ def fault_cases(*, quick: bool) -> list[Case]:
         brokers = ["redis"] if scenario.startswith("suspend") else ["redis", LOCAL]
         if scenario == "bulks":  # only without a broker does a worker have a relay
             chosen = list(itertools.product(("postgresql", "mariadb"), STYLES, [LOCAL]))
-        elif quick and scenario == "kill_plain_constructor":  # it differs most on SQLite
-            chosen = [("sqlite", "sync", LOCAL)]
+        elif scenario == WAL_SCENARIO:
+            on_sqlite = list(itertools.product(["sqlite"], STYLES, brokers))
+            chosen = [("sqlite", "sync", LOCAL)] if quick else on_sqlite
         elif quick:
             chosen = [
                 (DATABASES[(number + turn) % 3], STYLES[(number + turn) % 2], brokers[-turn])
@@ -172,7 +173,7 @@ def _run(case: Case, folder: Path) -> dict[str, Any]:
             folder=folder,
             is_async=case.style == "async",
             roles="write,relay,consume" if over is None else "consume",
-            is_plain=case.scenario in WITH_PLAIN_CONSTRUCTOR,
+            prepares_sqlite=case.scenario == WAL_SCENARIO,
         )
         run = Run(worker, _PATIENCE_SECONDS + (0 if over is None else over.takeover_seconds))
         stack.callback(run.close)

@@ -133,7 +133,7 @@ class Run(Supervisor):
         """One prepared engine would switch the file to WAL, and hide how a service locks it."""
         if self.engine.name != "sqlite":
             return
-        expected = "wal" if self.worker.is_plain else "delete"
+        expected = "wal" if self.worker.prepares_sqlite else "delete"
         with self.engine.connect() as connection:
             mode = connection.exec_driver_sql("PRAGMA journal_mode").scalar_one()
         if mode != expected:

@@ -158,6 +158,7 @@ def _is_write_locked(run: Run) -> bool:
         return True
 
 
+WAL_SCENARIO = "kill_in_wal_mode"
 SCENARIOS: dict[str, Callable[[Run], None]] = {
     "deploy": _deploy,
     "poison": _poison,
@@ -167,7 +168,5 @@ SCENARIOS: dict[str, Callable[[Run], None]] = {
     **{f"kill_{point}": functools.partial(_kill, point) for point in _KILL_POINTS},
     "mixed_releases": mixed_releases,
     "bulks": bulks,
-    "kill_plain_constructor": functools.partial(_kill, "before_single_commit"),
+    WAL_SCENARIO: functools.partial(_kill, "before_single_commit"),
 }
-# The bulk worker uses the plain constructor, and the writer must share its group.
-WITH_PLAIN_CONSTRUCTOR = ("kill_plain_constructor", "bulks")

@@ -57,7 +57,7 @@ class Worker:
     Attributes:
         broker: A name from ``tests/support/brokers``, or ``None``.
         release: ``old`` has the subscriber ``retired``, and ``new`` has those in ``ADDED``.
-        is_plain: Whether it uses the plain constructor instead of ``Application.service``.
+        prepares_sqlite: Whether it passes ``prepare_sqlite=True``, which selects WAL mode.
         is_gated: Whether it connects through a gate or, on SQLite, waits briefly for a lock.
         has_poison: Whether the call ``POISON`` kills it.
     """
@@ -69,7 +69,7 @@ class Worker:
     is_async: bool
     roles: str
     release: str = ""
-    is_plain: bool = False
+    prepares_sqlite: bool = False
     is_gated: bool = False
     has_poison: bool = False
     trap: Trap | None = None
@@ -98,9 +98,13 @@ class Worker:
         **arguments: Any,  # noqa: ANN401  # those of Application
     ) -> Application[Any]:
         """Create an application without subscribers, as all processes of the run do."""
-        if self.is_plain:
-            return Application(engine, metadata=shop.Base.metadata, durable=True, **arguments)
-        return Application.service("shop", engine, metadata=shop.Base.metadata, **arguments)
+        return Application.service(
+            "shop",
+            engine,
+            metadata=shop.Base.metadata,
+            prepare_sqlite=self.prepares_sqlite,
+            **arguments,
+        )
 
     def _application(self) -> Application[Any]:
         url = sa.make_url(self.database_url)

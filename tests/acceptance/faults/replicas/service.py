@@ -112,7 +112,6 @@ class Service:
             topic=self.topic,
             group=f"{self.topic}-journal",
             roles="write",  # a worker passes its own when it starts
-            settings={"rocketmq.sender": "builtin"},
         )
         app.subscriber("journal", batch_size=_BATCH_SIZE)(_append_async if is_async else _append)
         return app

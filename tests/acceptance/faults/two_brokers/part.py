@@ -31,10 +31,10 @@ _MUST_BE_ZERO = ("lost", "overtaken", "failed", "attempts_used")
 def run(*, quick: bool, folder: Path) -> dict[str, Any]:
     """Freeze, kill and restart one of two brokers, under the documented set-up of each channel.
 
-    ``remoting`` and ``grpc_pinned`` use a topic pinned to both brokers; ``grpc`` uses one topic
-    per broker. The consumers start after the kill, so an aggregate that moved to the live broker
-    would overtake its earlier events. The relays are restarted during the outage, so that they
-    lose their cached routes.
+    ``remoting``, ``remoting_native`` (which sends with librocketmq) and ``grpc_pinned`` use a topic
+    pinned to both brokers; ``grpc`` uses one topic per broker. The consumers start after the kill,
+    so an aggregate that moved to the live broker would overtake its earlier events. The relays are
+    restarted during the outage, so that they lose their cached routes.
 
     Args:
         quick: Whether each phase lasts 5 s, instead of outlasting the clients' route refresh.
@@ -79,7 +79,7 @@ def _set_up(cluster, folder):
     for name in "ab":
         cluster.add_broker(f"broker-{name}")
         cluster.create_topic(f"on-{name}", f"broker-{name}")
-    for name in ("remoting", "grpc_pinned"):
+    for name in ("remoting", "remoting_native", "grpc_pinned"):
         cluster.create_topic(name, "broker-a", "broker-b", pinned=True)
         cluster.create_group(name)
     cluster.create_group("grpc")
@@ -92,6 +92,7 @@ def _set_up(cluster, folder):
     }
     return [
         _Channel("remoting", cluster.name_server.address, folder, hashed_to_b),
+        _Channel("remoting_native", cluster.name_server.address, folder, hashed_to_b),
         _Channel("grpc_pinned", proxy, folder, hashed_to_b),
         _Channel("grpc", proxy, folder, {str(counter_id) for counter_id in _IDS if counter_id % 2}),
     ]

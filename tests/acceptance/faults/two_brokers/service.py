@@ -68,7 +68,7 @@ def main(role, channel, address, folder):
         _relay(events, folder)
     else:
         _consume(events, folder)
-    if channel != "remoting":
+    if "grpc" in channel:
         os._exit(0)  # a gRPC consumer would wait for its long poll
     events.shutdown()
 
@@ -77,17 +77,18 @@ def _event_manager(channel, address, folder):
     topics = _topics({"default": channel})
     if channel == "grpc":
         topics = _topics({"default": "on-a", OddCounted.event_type: "on-b"})
-    if channel != "remoting":
+    if "grpc" in channel:
         config = RocketMqGrpcConfig(endpoints=address, consumer_group=channel)
         return RocketMqGrpcEventManager(config, SERIALIZER, topics)
-    library = servers.rocketmq_library()
-    config = RocketMqConfig(
-        name_server=address,
-        sender=os.environ.get("ROCKETMQ_SENDER", "auto"),
-        consumer_group=channel,
-        library=library and str(library),
-        log_folder=str(folder / "client"),
-    )
+    config = RocketMqConfig(name_server=address, consumer_group=channel)
+    if channel == "remoting_native":
+        library = servers.rocketmq_library()
+        config = attrs.evolve(
+            config,
+            sender="native",
+            library=library and str(library),
+            log_folder=str(folder / "client"),
+        )
     return RocketMqEventManager(config, SERIALIZER, topics)
 
 
