@@ -33,5 +33,5 @@ def report(measure: Callable[..., Findings]) -> NoReturn:
     name, *options = sys.argv[1:]
     print(json.dumps(attrs.asdict(measure(name, quick="--quick" in options))), flush=True)
     if name == "rocketmq":
-        leave_process(0)  # the handwritten baseline's native consumer cannot be shut down
+        leave_process(0)  # the handwritten baseline's librocketmq consumer cannot be shut down
     sys.exit(0)

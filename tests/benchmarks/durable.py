@@ -1,4 +1,4 @@
-"""Throughput of durable subscribers compared with ``inbox=True``; see ``subscribers.py``."""
+"""Throughput of durable subscribers compared with a hand-wired inbox; see ``subscribers.py``."""
 
 from contextlib import ExitStack
 
@@ -12,6 +12,7 @@ from tests.benchmarks.subscribers import (
     PARTITIONS,
     SLOW_SECONDS,
     Workload,
+    inbox_variant,
     variant,
 )
 
@@ -40,7 +41,7 @@ def fast_handler(single: Workload, *, rounds: int, suffix: str = "") -> Findings
     """Measure one event per transaction, and batches."""
     with ExitStack() as stack:
         variants = {
-            "inbox": variant(stack, single, inbox=True),
+            "inbox": inbox_variant(stack, single),
             "single": variant(stack, single),
             "batch_100": variant(stack, _for_batches(single), batch_size=BATCH_SIZE),
         }
@@ -57,7 +58,7 @@ def slow_handler(single: Workload, *, rounds: int) -> Findings:
     slow = _for_slow_handler(single)
     with ExitStack() as stack:
         variants = {
-            "inbox": variant(stack, slow, inbox=True, threads=PARTITIONS),
+            "inbox": inbox_variant(stack, slow, threads=PARTITIONS),
             "durable": variant(stack, slow, concurrency=CONCURRENCY),
         }
         measured = in_turn(variants, rounds=rounds)

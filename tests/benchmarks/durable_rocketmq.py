@@ -1,4 +1,4 @@
-"""Durable subscribers compared with ``inbox=True``, on RocketMQ's built-in consumer."""
+"""Durable subscribers compared with a hand-wired inbox, on RocketMQ."""
 
 from tests.benchmarks import durable
 from tests.benchmarks.broker_process import measure_each, report

@@ -7,6 +7,7 @@ Clients are imported lazily, because no environment has all of them.
 
 import asyncio
 import contextlib
+import ctypes
 import os
 import threading
 from collections.abc import Callable, Iterator
@@ -23,6 +24,8 @@ Handle = Callable[[str, dict[str, Any]], None]  # takes the message id and the p
 _TYPE = OrderChanged.event_type
 _TYPE_BYTES = _TYPE.encode()
 _POLL_SECONDS = 0.1
+# int consume(CPushConsumer* consumer, CMessageExt* message)
+_MessageCallback = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p, ctypes.c_void_p)
 
 
 @contextlib.contextmanager
@@ -110,14 +113,18 @@ def _rabbitmq(lane: Lane, handle: Handle) -> Iterator[None]:
 
 def _rocketmq(lane: Lane, handle: Handle) -> Iterator[None]:
     """Handle messages in the callback of an orderly push consumer with eight threads."""
-    from pragmatic_ddd_rocketmq.client import MessageCallback, load_native_library
+    from pragmatic_ddd_rocketmq.client import load_native_library
     from pragmatic_ddd_rocketmq.topology import NameServers, background_client
     from pragmatic_ddd_rocketmq_remoting.offsets import store_initial_offsets
 
     library = load_native_library(servers.rocketmq_library())
     native, address = library.functions, servers.rocketmq_name_server()
 
-    @MessageCallback
+    # The Python package does not declare the orderly variant, whose result is undefined.
+    register_type = ctypes.CFUNCTYPE(None, ctypes.c_void_p, _MessageCallback)
+    register_orderly = register_type(("RegisterMessageCallbackOrderly", native))
+
+    @_MessageCallback
     def receive(_: int, message: int) -> int:
         if native.GetMessageProperty(message, b"ce_type") == _TYPE_BYTES:
             message_id = native.GetMessageProperty(message, b"ce_id").decode()
@@ -133,7 +140,7 @@ def _rocketmq(lane: Lane, handle: Handle) -> Iterator[None]:
     native.SetPushConsumerMessageBatchMaxSize(consumer, 1)
     native.SetPushConsumerLogLevel(consumer, 3)  # warnings
     native.Subscribe(consumer, lane.topic.encode(), b"*")
-    library.register_orderly(consumer, receive)
+    register_orderly(consumer, receive)
     native.StartPushConsumer(consumer)
     while True:  # no shutdown, which crashes librocketmq before 2.2
         yield

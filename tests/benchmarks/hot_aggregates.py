@@ -48,14 +48,12 @@ def run(*, quick: bool) -> Findings:
 
 
 def measure(name: str, *, quick: bool) -> Findings:
-    """Measure one broker in this process. RocketMQ uses the built-in sender."""
+    """Measure one broker in this process."""
     with ExitStack() as stack:
         lane = stack.enter_context(bench_topic(name))
         events = event_manager(name, lane)
         if name == "rabbitmq":
             stack.enter_context(bare_client(name, lane.topic)[0])  # binds a queue
-        if name == "rocketmq":
-            events = attrs.evolve(events, config=attrs.evolve(events.config, sender="builtin"))
         stack.enter_context(events)
         database = stack.enter_context(bench_database("postgresql"))
         has_runs = publishes_runs(events)

@@ -15,18 +15,20 @@ from typing import IO
 
 import attrs
 import sqlalchemy as sa
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import Session, sessionmaker
 
+from pragmatic_ddd.application.inbox import once
 from pragmatic_ddd.ports import IEventManager
 from pragmatic_ddd_app import Application
-from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
+from pragmatic_ddd_sqlalchemy import SqlAlchemyInbox, inbox_table
 from tests.benchmarks.broker_process import measure_each, report
 from tests.benchmarks.findings import Findings
 from tests.benchmarks.measurement import percentile
+from tests.benchmarks.service_database import service_database
 from tests.benchmarks.topics import bench_topic, event_manager
 from tests.benchmarks.verification import check_delivered
 from tests.support.brokers.broker import Lane
-from tests.support.costs.databases import BenchError, bench_database
+from tests.support.costs.databases import BenchError
 from tests.support.costs.orders import Order, OrderChanged, map_orders
 
 _MODULE = "tests.benchmarks.latency"
@@ -34,7 +36,7 @@ _COMMITS_PER_SECOND = 100
 _WARM_UP = 200
 _TIMEOUT_SECONDS = 60
 
-# The keyword arguments of _application. If empty, a bare event manager calls the handler.
+# The keyword arguments of _with_database. If empty, a bare event manager calls the handler.
 _Subscriber = dict[str, str | bool]
 
 
@@ -60,7 +62,7 @@ def sample(name: str, subscriber: _Subscriber, *, quick: bool) -> tuple[list[flo
     with ExitStack() as stack:
         lane = stack.enter_context(bench_topic(name))
         reports = stack.enter_context(_consumer(name, lane, count, subscriber))
-        database = stack.enter_context(bench_database("postgresql"))
+        database = stack.enter_context(service_database())
         stack.callback(map_orders(database.orders).dispose)
         with database.engine.begin() as connection:
             rows = [{"id": aggregate_id, "version": 1, "steps": 0} for aggregate_id in ids]
@@ -70,10 +72,8 @@ def sample(name: str, subscriber: _Subscriber, *, quick: bool) -> tuple[list[flo
             database.engine,
             metadata=sa.MetaData(),
             events=[OrderChanged],
-            store=SqlAlchemyOutboxStore(database.engine, database.outbox, separate_pool=True),
             event_manager=event_manager(name, attrs.evolve(lane, group=None)),
             roles=["write", "relay"],
-            durable=False,  # this database has only the outbox table
         )
         _next_report(reports)
         with app:
@@ -137,7 +137,7 @@ def _consume(name: str, lane: Lane, count: int, subscriber: _Subscriber) -> None
     events = event_manager(name, lane)
     if not subscriber:
         events.register_subscriber("bench", OrderChanged, handle)
-    with _application(events, handle, **subscriber) if subscriber else events:
+    with _with_database(events, handle, **subscriber) if subscriber else events:
         for _ in range(3):
             print(json.dumps({"handled": handled[_WARM_UP:]}), flush=True)
             if not arrived.wait(_TIMEOUT_SECONDS):
@@ -145,28 +145,33 @@ def _consume(name: str, lane: Lane, count: int, subscriber: _Subscriber) -> None
             arrived.clear()
 
 
-def _application(
+def _with_database(
     events: IEventManager, handle: Callable[[OrderChanged], None], *, url: str, durable: bool
-) -> Application:
-    """Call the handler from a durable subscriber, or from one with the inbox."""
-    engine, metadata = sa.create_engine(url), sa.MetaData()
-    app = Application.service(
-        "shop",
-        engine,
-        metadata=metadata,
-        events=[OrderChanged],
-        event_manager=events,
-        roles=["consume"],
-        durable=durable,
-    )
+) -> Application | IEventManager:
+    """Call the handler from a durable subscriber, or from a hand-wired one with an inbox."""
+    engine = sa.create_engine(url)
+    metadata = sa.MetaData()
 
-    @app.subscriber("bench", inbox=not durable)
     def in_transaction(event: OrderChanged, session: Session) -> None:
         session.connection()  # a durable subscriber's transaction begins on first use
         handle(event)
 
+    if durable:
+        consumer = Application.service(
+            "shop",
+            engine,
+            metadata=metadata,
+            events=[OrderChanged],
+            event_manager=events,
+            roles=["consume"],
+        )
+        consumer.subscriber("bench")(in_transaction)
+    else:
+        consumer = events
+        inbox = SqlAlchemyInbox(sessionmaker(engine), inbox_table(metadata))
+        events.register_subscriber("bench", OrderChanged, once(inbox, "bench", in_transaction))
     metadata.create_all(engine)
-    return app
+    return consumer
 
 
 if __name__ == "__main__":

@@ -7,20 +7,18 @@ import threading
 import time
 from contextlib import ExitStack
 
-import attrs
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from pragmatic_ddd.application.outbox import OutboxRelay
 from pragmatic_ddd.ports import Receipt
 from pragmatic_ddd_app import Application
-from pragmatic_ddd_local import InMemoryEventManager
-from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
-from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from tests.benchmarks.drain import rate_of
 from tests.benchmarks.findings import Findings
 from tests.benchmarks.measurement import in_turn, percentile
-from tests.support.costs.databases import BenchError, bench_database
+from tests.benchmarks.no_op_broker import NoOpBroker
+from tests.benchmarks.service_database import service_database
+from tests.support.costs.databases import BenchError
 from tests.support.costs.fill import Rows, refill
 from tests.support.costs.orders import Order, OrderChanged, map_orders
 from tests.support.costs.publisher import RECEIPT
@@ -32,14 +30,15 @@ _NO_POLLING = {"outbox.poll-interval": "1h"}
 _RECEIPT = Receipt(RECEIPT)
 
 
-@attrs.define
-class _Counter(InMemoryEventManager):
+class _Counter(NoOpBroker):
     """Confirms every message at once, and notes when the first and the last one came."""
 
-    expected: int = 0
-    first: float = 0.0
-    last: float = 0.0
-    done: threading.Event = attrs.field(factory=threading.Event)
+    def __init__(self, expected=0):
+        super().__init__()
+        self.expected = expected
+        self.first = 0.0
+        self.last = 0.0
+        self.done = threading.Event()
 
     def publish_stored(self, message):
         self.last = time.perf_counter()
@@ -59,7 +58,7 @@ def run(*, quick):
     """Measure on PostgreSQL, with asyncpg for the async path."""
     findings = Findings()
     with ExitStack() as stack:
-        database = stack.enter_context(bench_database("postgresql"))
+        database = stack.enter_context(service_database())
         stack.callback(map_orders(database.orders).dispose)
         runner = stack.enter_context(asyncio.Runner())
         _drain(findings, database, runner, rows=6_000 if quick else 20_000)
@@ -75,39 +74,32 @@ def _async_engine(database):
     )
 
 
-def _counter(expected=0):
-    return _Counter(OrjsonEventSerializer(EventTypeRegistry(OrderChanged)), expected)
-
-
-def _application(database, engine, manager, **options):
-    store = SqlAlchemyOutboxStore(engine, database.outbox, separate_pool=True)
+def _application(engine, manager, **options):
     return Application.service(
         "shop",
         engine,
         metadata=sa.MetaData(),
         events=[OrderChanged],
-        store=store,
         event_manager=manager,
-        durable=False,  # like the outbox that is wired by hand
         **options,
     )
 
 
 def _drain(findings, database, runner, *, rows):
     def by_hand(count):
-        counter = _counter(count)
+        counter = _Counter(count)
         database.engine.dispose()  # an application starts with a new pool too
         with OutboxRelay(store=database.store(), publisher=counter):
             return counter.seconds()
 
     def application(count):
-        counter = _counter(count)
-        with _application(database, database.engine, counter):
+        counter = _Counter(count)
+        with _application(database.engine, counter):
             return counter.seconds()
 
     async def on_asyncpg(count):
-        counter = _counter(count)
-        async with _application(database, _async_engine(database), counter).lifespan():
+        counter = _Counter(count)
+        async with _application(_async_engine(database), counter).lifespan():
             return await asyncio.to_thread(counter.seconds)
 
     measured = in_turn(
@@ -148,8 +140,7 @@ def _store(findings, database, runner, *, rounds):
     database.empty()
     plain = _async_engine(database)
     stopped, running = (
-        _application(database, _async_engine(database), _counter(), settings=_NO_POLLING)
-        for _ in range(2)
+        _application(_async_engine(database), _Counter(), settings=_NO_POLLING) for _ in range(2)
     )
     ids = _new_orders(database, "store", 3 * (_BLOCK + 1) * rounds)
     lifespans = [stopped.lifespan(roles=[]), running.lifespan()]
@@ -216,8 +207,14 @@ async def _lag(findings, database, *, seconds):
     await note("commits_without_outbox", steadily(_without_event, plain))
     await plain.dispose()
 
+    counter = _Counter(seconds * 10_000)
+    refill(database, Rows(count=counter.expected))
+    async with _application(_async_engine(database), counter).lifespan():
+        await note("drain", asyncio.to_thread(counter.seconds))
+
+    # Last, because the subscriber stays registered in the database.
     database.empty()
-    app, handled = _application(database, _async_engine(database), None), []
+    app, handled = _application(_async_engine(database), None), []
 
     @app.subscriber("count")
     async def handle(event: OrderChanged):
@@ -225,10 +222,6 @@ async def _lag(findings, database, *, seconds):
 
     async with app.lifespan():
         await note("commits", steadily(_with_event, app))
+        await asyncio.to_thread(app.wait_until_idle)
     if len(handled) != count:
         raise BenchError(f"{len(handled)} of {count} events were handled")
-
-    counter = _counter(seconds * 10_000)
-    refill(database, Rows(count=counter.expected))
-    async with _application(database, _async_engine(database), counter).lifespan():
-        await note("drain", asyncio.to_thread(counter.seconds))

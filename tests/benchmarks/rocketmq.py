@@ -12,6 +12,8 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from typing import cast
 
+import attrs
+
 from pragmatic_ddd.application.configuration import MappingConfigurationSource
 from pragmatic_ddd.application.events import ConfigurableTopicResolver
 from pragmatic_ddd.application.outbox.relay.loop import OutboxRelay
@@ -76,13 +78,11 @@ def run(*, quick: bool) -> Findings:
 
 
 def _event_manager(topic: str, logs: str, sender: str) -> RocketMqEventManager:
-    library = servers.rocketmq_library()
-    config = RocketMqConfig(
-        name_server=servers.rocketmq_name_server(),
-        library=None if library is None else str(library),
-        log_folder=logs,
-        sender=sender,
-    )
+    config = RocketMqConfig(name_server=servers.rocketmq_name_server(), sender=sender)
+    if sender == "native":
+        library = servers.rocketmq_library()
+        library_path = None if library is None else str(library)
+        config = attrs.evolve(config, library=library_path, log_folder=logs)
     topics = ConfigurableTopicResolver(MappingConfigurationSource({"event.topic.default": topic}))
     serializer = OrjsonEventSerializer(EventTypeRegistry(OrderChanged))
     return RocketMqEventManager(config, serializer, topics)

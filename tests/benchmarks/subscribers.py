@@ -18,11 +18,13 @@ import sqlalchemy as sa
 from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient
 from confluent_kafka.cimpl import NewTopic
-from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 
+from pragmatic_ddd.application.inbox import once
 from pragmatic_ddd.ports import IEventManager, OutboxMessage
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_kafka.messages import outgoing
+from pragmatic_ddd_sqlalchemy import SqlAlchemyInbox, inbox_table
 from tests.benchmarks.measurement import Contender
 from tests.benchmarks.topics import bench_topic, event_manager, publish, stored_message
 from tests.benchmarks.verification import Step, check_delivered
@@ -153,8 +155,11 @@ class Rounds:
         return count / seconds
 
 
-def _new_rounds(stack: ExitStack, workload: Workload, *, durable: bool) -> Rounds:
-    """Create a schema, a topic and its publisher, which last until the stack is closed."""
+def _new_rounds(stack: ExitStack, workload: Workload, *, first_table: str) -> Rounds:
+    """Create a schema, a topic and its publisher, which last until the stack is closed.
+
+    ``first_table`` is the table that the consumer writes first.
+    """
     engine = stack.enter_context(own_schema(workload.database))
     if workload.broker == "kafka":
         lane = stack.enter_context(_kafka_topic())
@@ -167,25 +172,41 @@ def _new_rounds(stack: ExitStack, workload: Workload, *, durable: bool) -> Round
     else:
         lane = stack.enter_context(bench_topic(workload.broker))
         publisher = event_manager(workload.broker, attrs.evolve(lane, group=None))
-        table = "durable_delivery" if durable else "inbox_message"
-        hold = functools.partial(_behind_lock, stack.enter_context(publisher), engine, table)
+        hold = functools.partial(_behind_lock, stack.enter_context(publisher), engine, first_table)
     return Rounds(workload, lane, Effects(engine), hold)
 
 
-def variant(stack: ExitStack, workload: Workload, *, threads: int = 1, **options: int) -> Contender:
-    """Start an ``Application`` with these subscriber options. It is durable unless ``inbox``."""
-    durable = not options.get("inbox")
-    rounds = _new_rounds(stack, workload, durable=durable)
+def variant(stack: ExitStack, workload: Workload, **options: int) -> Contender:
+    """Start an ``Application`` with these subscriber options."""
+    rounds = _new_rounds(stack, workload, first_table="durable_delivery")
     app, metadata = application(
         rounds.effects.engine,
-        durable=durable,
         roles=["consume"],
-        **broker_arguments(workload.broker, rounds.lane, threads),
+        **broker_arguments(workload.broker, rounds.lane),
     )
     for number in range(workload.subscribers):
         subscribe(app, rounds.effects, number, **options)
     metadata.create_all(app.engine)
     stack.enter_context(app)
+    return rounds.warmed_up()
+
+
+def inbox_variant(stack: ExitStack, workload: Workload, *, threads: int = 1) -> Contender:
+    """Start a hand-wired consumer with ``SqlAlchemyInbox``. ``threads`` applies to Kafka."""
+    table = inbox_table(sa.MetaData())
+    rounds = _new_rounds(stack, workload, first_table=table.name)
+    effects = rounds.effects
+    table.create(effects.engine)
+
+    def handle(event: OrderChanged, session: Session) -> None:
+        effects.apply(session, event.aggregate_id, event.step)
+
+    events = event_manager(workload.broker, rounds.lane)
+    if workload.broker == "kafka":
+        events = attrs.evolve(events, config=attrs.evolve(events.config, consumer_threads=threads))
+    inbox = SqlAlchemyInbox(sessionmaker(effects.engine), table)
+    events.register_subscriber("bench", OrderChanged, once(inbox, "bench", handle))
+    stack.enter_context(events)
     return rounds.warmed_up(threads=threads)
 
 
@@ -195,15 +216,14 @@ def application(engine: sa.Engine, **arguments: object) -> tuple[Application, sa
     return app, metadata
 
 
-def broker_arguments(name: str, lane: Lane, threads: int = 1) -> dict[str, object]:
-    """Return the arguments of an ``Application`` that consumes. ``threads`` applies to Kafka."""
+def broker_arguments(name: str, lane: Lane) -> dict[str, object]:
+    """Return the arguments of an ``Application`` that consumes."""
     if name != "kafka":
         return {"event_manager": event_manager(name, lane)}
     return {
         "broker": f"kafka://{servers.kafka_bootstrap()}",
         "topic": lane.topic,
         "group": lane.group,
-        "settings": {"kafka.consumer-threads": threads},
     }
 
 

@@ -14,11 +14,10 @@ from contextlib import contextmanager
 import sqlalchemy as sa
 
 from pragmatic_ddd.ports import OutboxMessage, Receipt
-from pragmatic_ddd_local import InMemoryEventManager
-from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from tests.benchmarks.drain import rate_of
 from tests.benchmarks.findings import Findings
 from tests.benchmarks.measurement import in_turn, percentile
+from tests.benchmarks.no_op_broker import NoOpBroker
 from tests.benchmarks.subscribers import Effect, application, execute, own_schema
 from tests.support.costs.databases import BenchDatabase, BenchError
 from tests.support.costs.orders import OrderChanged
@@ -41,24 +40,13 @@ FROM template, generate_series(0, {count} - 1) AS n, LATERAL (SELECT
 """
 
 
-class _Publisher:
-    """Confirms each message at once, and notes its aggregate and time. It consumes nothing.
-
-    It wraps an in-memory event manager, because ``durable=True`` would replace a subclass of one.
-    """
-
-    intake_group = "bench"
+class _Publisher(NoOpBroker):
+    """Confirms each message at once, and notes its aggregate and time."""
 
     def __init__(self, expected: int) -> None:
-        self._manager = InMemoryEventManager(OrjsonEventSerializer(EventTypeRegistry(OrderChanged)))
+        super().__init__()
         self.expected, self.done = expected, threading.Event()
         self.calls: list[tuple[str, float]] = []
-
-    def __getattr__(self, name: str) -> object:
-        return getattr(self._manager, name)
-
-    def store_with(self, intake: object) -> None:
-        pass
 
     def publish_stored(self, message: OutboxMessage) -> Receipt:
         self.calls.append((message.aggregate_id, time.time()))

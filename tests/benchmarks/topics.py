@@ -1,4 +1,4 @@
-"""Temporary topics and consumer groups, and event managers with default consumer settings."""
+"""Temporary topics and consumer groups, and event managers with default settings."""
 
 import secrets
 import tempfile
@@ -12,6 +12,7 @@ from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.application.outbox import EventEncoding
 from pragmatic_ddd.ports import IEventManager, OutboxMessage, message_headers
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
+from pragmatic_ddd_rocketmq import RocketMqConfig, RocketMqEventManager
 from tests.support import servers
 from tests.support.brokers.broker import Lane
 from tests.support.brokers.catalogue import broker
@@ -36,6 +37,12 @@ def bench_topic(name: str) -> Iterator[Lane]:
 
 
 def event_manager(name: str, lane: Lane) -> IEventManager:
+    if name == "rocketmq":
+        # The shared event manager of the tests uses the native sender.
+        config = RocketMqConfig(
+            name_server=servers.rocketmq_name_server(), consumer_group=lane.group
+        )
+        return RocketMqEventManager(config, SERIALIZER, only(lane.topic))
     if name != "redis":
         return broker(name).events(lane, SERIALIZER, NoMetrics())
     # The acceptance tests use eight streams; the default is one.

@@ -86,12 +86,7 @@ def run_pass(
 
 def rocketmq_arguments(stack: ExitStack) -> dict[str, object]:
     lane = stack.enter_context(bench_topic("rocketmq"))
-    return {
-        "broker": broker("rocketmq").url,
-        "topic": lane.topic,
-        "group": lane.group,
-        "settings": {"rocketmq.sender": "builtin"},
-    }
+    return {"broker": broker("rocketmq").url, "topic": lane.topic, "group": lane.group}
 
 
 def _run_processes(
