@@ -2,8 +2,7 @@
 
 import re
 
-# Such as those of a tracer. Possessive, because backtracking over many would take exponential time.
-COMMENTS = r"(?>\s|/\*.*?\*/|--[^\n]*\n)*+"
+from pragmatic_ddd_sqlalchemy.primitives.sql import COMMENTS
 
 # In a statement that starts with WITH, a write follows a parenthesis, or the column that ends
 # PostgreSQL's SEARCH or CYCLE clause. That excludes FOR UPDATE, and most words in literals.

@@ -12,7 +12,7 @@ from pragmatic_ddd_sqlalchemy.backends.interfaces.transactions import (
 )
 from pragmatic_ddd_sqlalchemy.backends.mysql.errors import number_of
 from pragmatic_ddd_sqlalchemy.backends.mysql.snapshot_isolation import without_snapshot_conflicts
-from pragmatic_ddd_sqlalchemy.primitives.sql_text import COMMENTS
+from pragmatic_ddd_sqlalchemy.primitives.sql import COMMENTS
 
 _TRANSACTION_IN_PROGRESS = 1568
 # The common ones among the statements that cause an implicit commit.
