@@ -2,6 +2,11 @@
 
 import logging
 
+# Created when the package is imported, and never used. So it is disabled only by a configuration
+# that disables the existing loggers. ``pragmatic_ddd`` itself would not show that: a later
+# configuration that names it enables it again, but not the loggers below it.
+CANARY = logging.getLogger(__name__)
+
 
 def get_logger(module: str) -> logging.Logger:
     """Return a module's logger, such as ``pragmatic_ddd.kafka`` for ``pragmatic_ddd_kafka``."""

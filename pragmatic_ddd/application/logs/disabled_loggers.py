@@ -2,13 +2,10 @@
 
 import contextlib
 import functools
-import logging
 import sys
 
+from pragmatic_ddd._loggers import CANARY
 from pragmatic_ddd.application.diagnosis import Problem, warning
-
-# A program may disable a few on purpose. A configuration disables all that exist.
-_MAX_DELIBERATE = 3
 
 _PROBLEM = warning(
     "the logging configuration has disabled the library's loggers, so failures are not logged",
@@ -18,14 +15,8 @@ _PROBLEM = warning(
 
 
 def logging_problems() -> list[Problem]:
-    """Return a problem if ``fileConfig`` or ``dictConfig`` seems to have disabled the loggers."""
-    loggers = logging.root.manager.loggerDict.copy()  # another thread may be adding one
-    disabled = sum(
-        isinstance(logger, logging.Logger) and logger.disabled
-        for name, logger in loggers.items()
-        if name.startswith("pragmatic_ddd")
-    )
-    return [_PROBLEM] if disabled > _MAX_DELIBERATE else []
+    """Return a problem if ``fileConfig`` or ``dictConfig`` has disabled the existing loggers."""
+    return [_PROBLEM] if CANARY.disabled else []
 
 
 def report_disabled_loggers() -> None:

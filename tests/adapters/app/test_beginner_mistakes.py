@@ -29,7 +29,6 @@ from pragmatic_ddd.errors import (
 )
 from pragmatic_ddd_app import AggregateRoot, Application, DomainEvent, Job, Router, enqueue
 from pragmatic_ddd_cli import main
-from pragmatic_ddd_local import InMemoryEventManager
 
 
 class OrderPaid(DomainEvent, name="beginner.order.paid"):
@@ -47,7 +46,7 @@ def new_app(tmp_path):
 
     def create(**options):
         metadata = sa.MetaData()
-        app = Application(engine, metadata=metadata, **options)
+        app = Application.service("shop", engine, metadata=metadata, **options)
         metadata.create_all(engine)
         created.append(app)
         return app
@@ -68,29 +67,15 @@ def warnings_in(caplog):
     return [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
 
 
-@pytest.mark.parametrize("durable", [True, False])
-def test_a_forgotten_router_is_reported_at_the_start(new_app, caplog, durable):
-    with new_app(events=[OrderPaid], durable=durable):
+def test_a_forgotten_router_is_reported_at_the_start(new_app, caplog):
+    with new_app(events=[OrderPaid]):
         (message,) = warnings_in(caplog)
 
     assert "no subscriber and no broker" in message
     assert "routers=" in message
 
 
-def manager_with_a_subscriber(serializer):
-    manager = InMemoryEventManager(serializer)
-    manager.register_subscriber("packing", OrderPaid, lambda _: None)
-    return manager
-
-
-@pytest.mark.parametrize(
-    "options",
-    [
-        {"roles": "write", "durable": True},
-        {"routers": [router_for(SendReceipt)], "durable": True},
-        {"event_manager": manager_with_a_subscriber},
-    ],
-)
+@pytest.mark.parametrize("options", [{"roles": "write"}, {"routers": [router_for(SendReceipt)]}])
 def test_an_event_without_a_subscriber_is_otherwise_no_problem(new_app, caplog, options):
     with new_app(events=[OrderPaid], **options) as app:
         assert app.diagnose() == []
@@ -99,7 +84,7 @@ def test_an_event_without_a_subscriber_is_otherwise_no_problem(new_app, caplog, 
 
 
 def test_doctor_lists_events_without_a_subscriber_and_passes(new_app, monkeypatch, capsys):
-    app = new_app(events=[OrderPaid], routers=[router_for(SendReceipt)], durable=True)
+    app = new_app(events=[OrderPaid], routers=[router_for(SendReceipt)])
     monkeypatch.setitem(sys.modules, "beginner", types.SimpleNamespace(app=app))
     command = ["doctor", "--strict", "--app", "beginner:app"]
 
@@ -118,7 +103,7 @@ def send_receipt(app):
 def busy_app(new_app):
     """An application that always has a backlog, because each job enqueues another."""
     router = router_for(SendReceipt, lambda _: send_receipt(app))
-    app = new_app(routers=[router], durable=True)
+    app = new_app(routers=[router])
     return app
 
 
@@ -162,7 +147,7 @@ def test_blocks_inside_a_running_application_are_quiet(busy_app, caplog):
 
 def test_blocks_whose_jobs_have_run_are_quiet(new_app, caplog):
     calls = threading.Semaphore(0)
-    app = new_app(routers=[router_for(SendReceipt, lambda _: calls.release())], durable=True)
+    app = new_app(routers=[router_for(SendReceipt, lambda _: calls.release())])
     for _ in range(2):
         with app:
             send_receipt(app)
@@ -177,7 +162,7 @@ def test_a_job_without_a_name_is_told_to_get_one(new_app, events, error):
         pass
 
     with pytest.raises(error, match=r'has no name.*class Unnamed\(Job, name="..."\)'):
-        new_app(events=events, routers=[router_for(Unnamed)], durable=True)
+        new_app(events=events, routers=[router_for(Unnamed)])
 
 
 def test_a_base_class_is_told_to_be_listed(new_app):
@@ -187,9 +172,9 @@ def test_a_base_class_is_told_to_be_listed(new_app):
     class SendMail(MailJob, name="beginner.send-mail"):
         pass
 
-    with pytest.raises(SubscriptionError, match=r"MailJob to Application.*includes its subclasses"):
-        new_app(events=[OrderPaid], routers=[router_for(MailJob)], durable=True)
-    new_app(events=[SendMail], routers=[router_for(MailJob)], durable=True)
+    with pytest.raises(SubscriptionError, match=r"MailJob to .*events=.*includes its subclasses"):
+        new_app(events=[OrderPaid], routers=[router_for(MailJob)])
+    new_app(events=[SendMail], routers=[router_for(MailJob)])
 
 
 def test_a_web_server_that_is_given_the_application_names_the_mistake(new_app):
@@ -223,7 +208,7 @@ def test_a_composite_key_is_told_to_pass_one_column():
 
 
 @pytest.mark.parametrize(
-    ("prefix", "reports"), [("pragmatic_ddd", 1), ("pragmatic_ddd.application.durable.call_log", 0)]
+    ("prefix", "reports"), [("pragmatic_ddd", 1), ("pragmatic_ddd.application", 0)]
 )
 def test_disabled_loggers_are_reported_once(new_app, monkeypatch, capsys, prefix, reports):
     app = new_app(events=[OrderPaid], roles=[])
@@ -309,10 +294,10 @@ def test_an_unknown_event_suggests_its_router(new_app):
 
 def test_a_short_grace_period_names_the_setting_that_allows_it(new_app):
     with pytest.raises(ConfigurationError, match=r"event\.local\.longest-call"):
-        new_app(events=[OrderPaid], durable=True, settings={"outbox.grace": "5s"}).start()
+        new_app(events=[OrderPaid], settings={"outbox.grace": "5s"}).start()
 
     settings = {"outbox.grace": "5s", "event.local.longest-call": "2s"}
-    with new_app(routers=[router_for(OrderPaid)], durable=True, settings=settings):
+    with new_app(routers=[router_for(OrderPaid)], settings=settings):
         pass
 
 
