@@ -5,7 +5,8 @@ For example::
     2026-11-30T12:00:00Z    2026-11-30t13:00:00.250+01:00    2016-12-31T23:59:60Z
 
 The RFC's ``date-time`` grammar is applied strictly. It allows lowercase ``t`` and ``z``, but not
-the other ISO 8601 forms that ``datetime.fromisoformat`` accepts.
+the other ISO 8601 forms that ``datetime.fromisoformat`` accepts. That function alone would reject
+a leap second, which a stored message may have, and read ``12:30.5`` as half a second past 12:30.
 """
 
 import datetime as dt
