@@ -5,15 +5,14 @@ which cannot be done safely, or if a forked child exited first. So live clients 
 interpreter exit, and the C library then calls ``_exit`` with the same status, before any
 destructor runs.
 
-A service with a native consumer calls ``leave_process`` instead, so that no native thread calls
-into an interpreter that is shutting down. Built-in consumers are closed at either kind of exit.
+Only glibc can do that. On other systems, a service calls ``leave_process`` instead. Consumers are
+closed at either kind of exit.
 """
 
 import _thread
 import atexit
 import ctypes
 import ctypes.util
-import datetime as dt
 import logging
 import os
 import queue
@@ -58,7 +57,7 @@ class _Task(Generic[ResultT]):
 
 @attrs.define(eq=False)
 class HelperThread:
-    """Runs the main thread's native calls, and those that may hang, one at a time.
+    """Runs the main thread's native calls, one at a time.
 
     Signal handlers run in the main thread whenever it executes Python code, including the queue
     selector callback. If one raised there, the library would continue with an undefined return
@@ -88,7 +87,9 @@ class HelperThread:
         Raises:
             HelperEndedError: The thread has stopped, and ``work`` was not run.
         """
-        task = self._begin(work)
+        task = _Task(work)
+        task.done.acquire()
+        self._tasks.put(task)
         while not task.done.acquire(timeout=_POLL_SECONDS):
             if self._has_ended:
                 if task.done.acquire(blocking=False):
@@ -97,16 +98,6 @@ class HelperThread:
         if task.error is not None:
             raise task.error
         return task.result  # type: ignore[return-value]  # set unless there was an error
-
-    def is_done(self, work: Callable[[], object], *, within: dt.timedelta) -> bool:
-        """Run ``work``, and return whether it finished in time. It is not cancelled."""
-        return self._begin(work).done.acquire(timeout=within.total_seconds())
-
-    def _begin(self, work: Callable[[], ResultT]) -> _Task[ResultT]:
-        task = _Task(work)
-        task.done.acquire()
-        self._tasks.put(task)
-        return task
 
     def _work(self) -> None:
         while (task := self._tasks.get()) is not None:
@@ -136,7 +127,7 @@ class _Process:
 
 
 _process = _Process()
-_builtin_consumers: set[RunningClient] = set()
+_consumers: set[RunningClient] = set()
 
 
 def reject_after_fork() -> None:
@@ -167,18 +158,18 @@ def unregister_client(client: RunningClient) -> None:
 
 
 def close_at_exit(consumer: RunningClient) -> None:
-    """Register a built-in consumer. Unlike a native client, it restricts neither fork nor exit."""
-    _builtin_consumers.add(consumer)
+    """Register a consumer. Unlike a native client, it restricts neither fork nor exit."""
+    _consumers.add(consumer)
     call_at_exit(consumer.end)
 
 
 def forget_at_exit(consumer: RunningClient) -> None:
-    """Forget a built-in consumer that was closed."""
-    _builtin_consumers.discard(consumer)
+    """Forget a consumer that was closed."""
+    _consumers.discard(consumer)
 
 
 def leave_process(status: int = 0) -> NoReturn:
-    """Exit the process at once. With the native consumer, make this the last call in ``main``.
+    """Exit the process at once. Without glibc, the native sender needs this at the end of ``main``.
 
     It closes all clients in bounded time, flushes logging and the standard streams, and
     exits without running destructors, ``atexit`` functions or enclosing ``finally`` blocks. Shut
@@ -217,13 +208,13 @@ def _end_process() -> None:
 
 
 def _end_clients() -> None:
-    for consumer in list(_builtin_consumers):
+    for consumer in list(_consumers):
         consumer.end()
     if _process.pid != os.getpid():  # a forked child: the clients are its parent's
         return
     with _process.lock:
-        consumers_before_producers = list(reversed(_process.clients))
-    for client in consumers_before_producers:
+        clients = list(_process.clients)
+    for client in clients:
         client.end()
 
 

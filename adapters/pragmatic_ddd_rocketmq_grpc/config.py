@@ -17,7 +17,7 @@ from pragmatic_ddd.application.inputs.arguments import (
 )
 from pragmatic_ddd.ports.configuration import IConfigurationSource
 from pragmatic_ddd_rocketmq_grpc.client import Connection, Endpoints, load_client_library
-from pragmatic_ddd_rocketmq_grpc.messages import MAX_DELAY, checked_topic
+from pragmatic_ddd_rocketmq_grpc.messages import MAX_DELAY
 from pragmatic_ddd_rocketmq_remoting.client import Client
 from pragmatic_ddd_rocketmq_remoting.protocol import Credentials
 from pragmatic_ddd_rocketmq_remoting.routes import NameServers, is_name_servers
@@ -28,6 +28,7 @@ from pragmatic_ddd_rocketmq_remoting.settings import (
     is_send_timeout,
     is_shutdown_timeout,
 )
+from pragmatic_ddd_rocketmq_remoting.validation import checked_topic
 
 _ZERO = dt.timedelta()
 _MIN_POLL = dt.timedelta(milliseconds=100)
@@ -59,8 +60,9 @@ def _topic(_: object, attribute: "attrs.Attribute[Any]", value: str | None) -> N
 class RocketMqGrpcConfig:
     """The settings of ``RocketMqGrpcEventManager``: ``rocketmq-grpc.endpoints`` and so on.
 
-    The settings for consumer threads, retries and delays are for non-durable subscribers. A durable
-    subscriber's own ``concurrency=``, ``retry=`` and ``delay=`` replace them.
+    The settings for consumer threads, retries and delays are for subscribers that are wired by
+    hand. In an ``Application``, a subscriber's own ``concurrency=``, ``retry=`` and ``delay=``
+    replace them.
 
     The event manager's ``longest_call``, the maximum duration of one send, is about three times
     ``send_timeout``, plus 1 s.

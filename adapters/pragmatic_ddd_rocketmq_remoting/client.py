@@ -139,7 +139,7 @@ class Client:
     def needs_broker_name(self, broker: Broker, topic: str) -> bool:
         """Return whether a proxy is in front of a broker, and rejects requests that do not name it.
 
-        librocketmq never names the broker, so it can neither send nor consume there.
+        librocketmq never names the broker, so it cannot send there.
         """
         try:
             fields = {"topic": topic, "queueId": "0"}

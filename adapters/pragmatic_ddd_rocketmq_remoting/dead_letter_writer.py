@@ -1,7 +1,6 @@
 """Writes a consumer group's dead letters to the ordinary topic ``<group>-dead-letter``.
 
-RocketMQ's ``%DLQ%<group>`` does not record the error, the native client's orderly consumer cannot
-write to it, and a gRPC consumer cannot read it.
+RocketMQ's ``%DLQ%<group>`` does not record the error, and a gRPC consumer cannot read it.
 
 The content is adjusted to RocketMQ's default limits, which brokers and proxies must allow, and
 ``dead_letter_altered`` then lists ``body``, ``properties`` or both. An empty body becomes ``null``.

@@ -4,7 +4,7 @@ A queue that was added to a topic of the group starts at its first message. Othe
 would treat the group as new there, and could skip events that were published while it was stopped.
 
 In a topic that is new to the group, a remoting consumer starts at the current ends. A member gets a
-queue some time after it has started. If it looked up the end only then, as the native client does,
+queue some time after it has started. If it looked up the end only then, as librocketmq does,
 it would skip the events published in between. A queue that the broker starts at its first message
 is left alone; see ``start_positions``.
 """

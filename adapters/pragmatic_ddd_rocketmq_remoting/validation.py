@@ -40,14 +40,14 @@ def checked_topic(topic: str) -> str:
 
 
 def check_body(body: bytes, max_bytes: int, *, allow_nul: bool) -> None:
-    """Reject a body that is empty or too large, or that native consumers could not read."""
+    """Reject a body that is empty or too large, or that librocketmq's consumers would truncate."""
     if not body:
         raise RejectedMessageError("body: must not be empty")
     if len(body) > max_bytes:
         raise RejectedMessageError(f"body: {len(body)} bytes, at most {max_bytes} can be sent")
     if not allow_nul and b"\0" in body:
         raise RejectedMessageError(
-            "body: contains a NUL byte, at which native consumers truncate it"
+            "body: contains a NUL byte, at which consumers that use librocketmq truncate it"
         )
 
 

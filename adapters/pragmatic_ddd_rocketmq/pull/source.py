@@ -53,7 +53,7 @@ class PullSource:
         group: The consumer group.
         topics: The topics. They need not exist yet.
         write_dead_letter: Writes a dead letter, and returns when the broker has confirmed it.
-        check: Keeps it out of a group that has lost its offsets, if the subscribers are durable.
+        check: Keeps it out of a group that has lost its offsets, if it serves an application.
     """
 
     client: Client
