@@ -29,7 +29,7 @@ class BinaryPayloadTests:
     """``over`` is a name from ``tests/support/brokers``."""
 
     over: str
-    clients = {}  # noqa: RUF012  # the settings that choose a sender and a consumer
+    settings = {}  # noqa: RUF012
 
     @pytest.fixture
     def topic(self):
@@ -46,7 +46,7 @@ class BinaryPayloadTests:
                 broker=over.url,
                 topic=topic,
                 group=f"{topic}-{name}",
-                settings={**over.settings, "redis.partitions": 1, **self.clients},
+                settings={**over.settings, "redis.partitions": 1, **self.settings},
                 **options,
             )
             metadata.create_all(app.engine)

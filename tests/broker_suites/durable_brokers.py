@@ -1,4 +1,4 @@
-"""Tests of ``durable=True`` that each broker adapter inherits."""
+"""Tests of an application's subscribers that each broker adapter inherits."""
 
 import datetime as dt
 import logging
@@ -16,7 +16,8 @@ from pragmatic_ddd import DomainEvent, IEventManager, Job
 from pragmatic_ddd.application.durable.intake import Intake
 from pragmatic_ddd.application.events.wire_format import direct_message
 from pragmatic_ddd.ports import Delivery
-from pragmatic_ddd_app import Application, MessageContext, enqueue
+from pragmatic_ddd_app import Application, MessageContext, Router, enqueue
+from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from tests.support.brokers.catalogue import broker
 from tests.support.durable.service import Echo
 from tests.support.durable.workflow import EVENTS, Begun, TimedOut, Trip
@@ -50,35 +51,39 @@ class Service:
     def application(
         self,
         *,
-        durable: bool = True,
         has_delay: bool = False,
         settings=None,
         events=(Counted,),
-        sagas=(),
         **options,
     ) -> Application[sa.Engine]:
         over, metadata = broker(self.over), sa.MetaData()
-        delay = _DELAYS.get(self.over, {f"{self.over.replace('_', '-')}.delay": "10s"})
         app = Application.service(
             "shop",
             sa.create_engine(f"sqlite:///{self.folder}/shop.db", poolclass=sa.NullPool),
             metadata=metadata,
             events=events,
-            sagas=sagas,
             broker=over.url,
             topic=self.name,
             group=f"{self.name}-group",
-            durable=durable,
             **options,
-            settings={
-                **over.settings,
-                **over.one_attempt,
-                **(delay if has_delay else {}),
-                **(settings or {}),
-            },
+            settings=self._settings(has_delay=has_delay) | (settings or {}),
         )
         metadata.create_all(app.engine)
         return app
+
+    def wire_by_hand(self, *, has_delay: bool = False, settings=None):
+        """Return an event manager for the same topic and group, which has no database."""
+        return broker(self.over).wire_by_hand(
+            OrjsonEventSerializer(EventTypeRegistry(Counted)),
+            topic=self.name,
+            group=f"{self.name}-group",
+            settings=self._settings(has_delay=has_delay) | (settings or {}),
+        )
+
+    def _settings(self, *, has_delay: bool) -> dict[str, object]:
+        over = broker(self.over)
+        delay = _DELAYS.get(self.over, {f"{self.over.replace('_', '-')}.delay": "10s"})
+        return {**over.settings, **over.one_attempt, **(delay if has_delay else {})}
 
     def with_topics(self, app: Application[sa.Engine]) -> Application[sa.Engine]:
         """Create what its subscribers need on the broker."""
@@ -93,21 +98,24 @@ def _dead_letters(app: Application[sa.Engine]) -> list[Any]:
 
 
 def _leave_a_delayed_copy_and_a_dead_letter(service: Service) -> None:
-    app = service.application(durable=False, has_delay=True)
-
-    @app.subscriber("late", delivery=Delivery.DELAYED, condition=lambda event: event.number == 1)
     def late(_: Counted) -> None:
         (service.folder / "too-slow").touch()
 
-    @app.subscriber("prompt")
     def prompt(event: Counted) -> None:
         if event.number == 2:
             raise ValueError("not before the switch")
 
-    with service.with_topics(app):
+    manager = service.wire_by_hand(has_delay=True)
+    manager.register_subscriber(
+        "late", Counted, late, delivery=Delivery.DELAYED, condition=lambda event: event.number == 1
+    )
+    manager.register_subscriber("prompt", Counted, prompt)
+    letters = manager.dead_letter_queue()
+
+    with manager:
         for number in (1, 2):
-            app.event_manager.publish(Counted(aggregate_id="a", number=number))
-        wait_for(lambda: bool(_dead_letters(app)), _PATIENCE_SECONDS, "the dead letter")
+            manager.publish(Counted(aggregate_id="a", number=number))
+        wait_for(lambda: bool(list(letters.read())), _PATIENCE_SECONDS, "the dead letter")
 
 
 class DurableBrokerTests:
@@ -205,9 +213,7 @@ class DurableBrokerTests:
     def test_a_job_runs_and_a_group_that_could_miss_it_is_reported(self, tmp_path, caplog) -> None:
         service = Service(self.over, tmp_path)
         app = service.application(events=[Count])
-        at_end = service.application(
-            durable=True, events=[Count], settings=_START_AT_THE_END.get(self.over)
-        )
+        at_end = service.application(events=[Count], settings=_START_AT_THE_END.get(self.over))
         handled: list[Count] = []
         app.subscriber("counter", event_type=Count)(handled.append)
         at_end.subscriber("counter", event_type=Count)(handled.append)
@@ -240,7 +246,9 @@ class DurableBrokerTests:
     @pytest.mark.slow
     def test_a_scheduled_event_starts_a_saga_that_times_out(self, tmp_path) -> None:
         service, seen = Service(self.over, tmp_path), []
-        app = service.application(events=EVENTS, sagas=[Trip])
+        router = Router()
+        router.saga(Trip)
+        app = service.application(events=EVENTS, routers=[router])
         Trip.__table__.create(app.engine)
         app.subscriber("journal", event_type=Echo | TimedOut)(seen.append)
         with service.with_topics(app):
@@ -285,7 +293,16 @@ class DurableBrokerTests:
     def test_delayed_copies_and_dead_letters_from_before_the_switch_are_handled(
         self, tmp_path
     ) -> None:
+        """A service that was wired by hand becomes an application."""
         service = Service(self.over, tmp_path)
+        app, handled = service.application(has_delay=True), set()
+        app.subscriber("late", event_type=Counted, delay=dt.timedelta(seconds=10))(
+            lambda event: handled.add(("late", event.number))
+        )
+        app.subscriber("prompt", event_type=Counted)(
+            lambda event: handled.add(("prompt", event.number))
+        )
+        service.with_topics(app)
         before = multiprocessing.get_context("spawn").Process(
             target=_leave_a_delayed_copy_and_a_dead_letter, args=(service,), daemon=True
         )
@@ -294,13 +311,6 @@ class DurableBrokerTests:
         assert before.exitcode == 0
         if (tmp_path / "too-slow").exists():
             pytest.skip("the copy was due before the first process had stopped")
-        app, handled = service.application(has_delay=True), set()
-        app.subscriber("late", event_type=Counted, delay=dt.timedelta(seconds=10))(
-            lambda event: handled.add(("late", event.number))
-        )
-        app.subscriber("prompt", event_type=Counted)(
-            lambda event: handled.add(("prompt", event.number))
-        )
 
         with app:
             assert app.dead_letters is not None

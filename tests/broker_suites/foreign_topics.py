@@ -8,14 +8,18 @@ import attrs
 import orjson
 import pytest
 import sqlalchemy as sa
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import Session, sessionmaker
 
 from pragmatic_ddd import DomainEvent
+from pragmatic_ddd.application.inbox import once
 from pragmatic_ddd.application.metrics import NoMetrics
+from pragmatic_ddd.application.topic_setup import TopicOptions
 from pragmatic_ddd_app import Application, JavaBroadcastFormat, JavaFormat
+from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_rocketmq_remoting.client import Client
 from pragmatic_ddd_rocketmq_remoting.queues import queues_of
 from pragmatic_ddd_rocketmq_remoting.routes import NameServers
+from pragmatic_ddd_sqlalchemy import SqlAlchemyInbox, make_sqlite_safe
 from tests import java_peer
 from tests.java_peer import VALUES, Paid, Shipped, StockChanged
 from tests.support import servers
@@ -71,9 +75,18 @@ class ForeignTopicTests:
 
         return create
 
-    @pytest.mark.parametrize("durable", [True, pytest.param(False, marks=pytest.mark.slow)])
+    def wire_by_hand(self, topic, settings=None, **options):
+        return broker(self.over).wire_by_hand(
+            OrjsonEventSerializer(EventTypeRegistry(Billed)),
+            topic=topic,
+            group=f"{topic}-group",
+            settings={"redis.partitions": 1, **(settings or {})},
+            **options,
+        )
+
+    @pytest.mark.parametrize("wiring", ["service", pytest.param("by hand", marks=pytest.mark.slow)])
     def test_messages_are_handled_once_counted_or_dead_lettered_and_redriven(
-        self, application, topic, durable
+        self, application, topic, wiring
     ):
         handled, attempts, names, metrics = [], [], ["amount"], Unrecognized()
 
@@ -86,18 +99,24 @@ class ForeignTopicTests:
             amount = [data[name] for name in names if name in data].pop()
             return Billed(event_id=data["id"], aggregate_id="a", amount=amount)
 
-        app = application(
-            events=[Billed], formats={topic: decode}, durable=durable, metrics=metrics
-        )
+        app = application(events=[Billed], formats={topic: decode}, metrics=metrics)
 
-        @app.subscriber("ledger", inbox=not durable)
+        @app.subscriber("ledger")
         def ledger(event: Billed, _: Session) -> None:
             handled.append(str(event.amount))
 
         if self.over not in ("rabbitmq", "redis"):
             app.create_topics()
+        consumer = app
+        if wiring == "by hand":  # the application then only reads and redrives the dead letters
+            consumer = self.wire_by_hand(topic, formats={topic: decode}, metrics=metrics)
+            engine = sa.create_engine(app.engine.url, poolclass=sa.NullPool)
+            make_sqlite_safe(engine)
+            inbox = SqlAlchemyInbox(sessionmaker(engine))
+            inbox.table.create(engine)
+            consumer.register_subscriber("ledger", Billed, once(inbox, "ledger", ledger))
         first, unreadable = b'{"id":"1","amount":1.10}', b'{"id":"2","sum":2.20}'
-        with app:
+        with consumer:
             self.send(topic, [first, first, b"a\0b", unreadable, b'{"id":"3","amount":3.30}'])
             wait_for(lambda: "3.30" in handled, _PATIENCE_SECONDS, "the last message")
             wait_for(app.dead_letters.search, _PATIENCE_SECONDS, "the dead letter")
@@ -151,21 +170,19 @@ class JavaTopicTests(ForeignTopicTests):
     @pytest.mark.slow
     def test_a_redrive_has_a_class_name_that_java_drops(self, application, topic):
         java, calls = JavaFormat({"Bill": Billed}, receive_as={Billed: ["ledger", "audit"]}), []
-        app = application(
-            broker(self.over).one_attempt, events=[Billed], formats={topic: java}, durable=False
-        )
 
-        app.subscriber("audit", event_type=Billed)(calls.append)  # no copy has its name
-
-        @app.subscriber("ledger")
         def ledger(event: Billed) -> None:
             calls.append(event.event_id)
             assert len(calls) == 3
 
-        app.create_topics()
+        consumer = self.wire_by_hand(topic, broker(self.over).one_attempt, formats={topic: java})
+        consumer.register_subscriber("audit", Billed, calls.append)  # no copy has its name
+        consumer.register_subscriber("ledger", Billed, ledger)
+        consumer.create_topics([topic], TopicOptions())
+        app = application(events=[Billed], formats={topic: java})  # for its dead letters
         data = {"eventId": "e", "entityId": "a", "amount": 1}
         body = {"realEventName": "Bill", "eventData": data}
-        with app:
+        with consumer:
             self.send(topic, [orjson.dumps(body | {"name": name}) for name in ("mail", "ledger")])
             for _ in range(2):
                 wait_for(app.dead_letters.search, _PATIENCE_SECONDS, "the dead letter")

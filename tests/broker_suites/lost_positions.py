@@ -47,15 +47,22 @@ class Worker:
     def group(self) -> str:
         return f"{self.service.name}-group"
 
-    def application(self, *, durable: bool = True, **options: str) -> Application[sa.Engine]:
-        one_stream = {"redis.partitions": 1} if self.service.over == "redis" else {}
-        app = self.service.application(
-            durable=durable, settings=one_stream | self.settings, **options
-        )
-        app.subscriber("journal", event_type=Counted)(
-            lambda event: self.handled.append(event.number)
-        )
+    def application(self, **options: str) -> Application[sa.Engine]:
+        app = self.service.application(settings=self._all_settings(), **options)
+        app.subscriber("journal", event_type=Counted)(self._handle)
         return app
+
+    def wire_by_hand(self):
+        manager = self.service.wire_by_hand(settings=self._all_settings())
+        manager.register_subscriber("journal", Counted, self._handle)
+        return manager
+
+    def _all_settings(self) -> dict[str, Any]:
+        one_stream = {"redis.partitions": 1} if self.service.over == "redis" else {}
+        return one_stream | self.settings
+
+    def _handle(self, event: Counted) -> None:
+        self.handled.append(event.number)
 
     def wait_for(self, *numbers: int) -> None:
         eventually(
@@ -106,7 +113,7 @@ class LostPositionTests(ABC):
     """``over`` is a name from ``tests/support/brokers``. All events have one aggregate."""
 
     over: str
-    settings_without_wait: dict[str, str]
+    settings_without_wait: dict[str, str] | None = None  # if it can start a group at the end
 
     @abstractmethod
     def create_topic(self, worker: Worker) -> None:
@@ -189,9 +196,10 @@ class LostPositionTests(ABC):
         (finding,) = findings()
         assert (finding["check"], finding["severity"]) == ("consumer-lag", "error")
         assert self.is_absent(worker)
-        with monkeypatch.context() as patch:
-            patch.setattr(worker, "settings", self.settings_without_wait)
-            assert findings() == []
+        if self.settings_without_wait is not None:
+            with monkeypatch.context() as patch:
+                patch.setattr(worker, "settings", self.settings_without_wait)
+                assert findings() == []
         self.run(shlex.split(finding["problem"].split("`")[1]))
         assert findings() == []
 
@@ -221,10 +229,10 @@ class LostPositionTests(ABC):
         with worker.application():
             worker.wait_for(2)
 
-    def test_non_durable_subscribers_read_everything_again(self, tmp_path) -> None:
+    def test_hand_wired_subscribers_read_everything_again(self, tmp_path) -> None:
         worker = self.worker_without_position(tmp_path)
 
-        with worker.application(durable=False):
+        with worker.wire_by_hand():
             worker.wait_for(1, 2, 3)
 
 

@@ -33,7 +33,7 @@ def deploy(cli, monkeypatch):
     def define(engine, mode, topic="shop", **settings):
         broker = f"kafka://{servers.kafka_bootstrap()}"
         names = {"broker": broker, "topic": topic, "mode": mode, "settings": settings}
-        app = Application(engine, metadata=sa.MetaData(), events=[Paid], **names)
+        app = Application.service("shop", engine, metadata=sa.MetaData(), events=[Paid], **names)
         monkeypatch.setitem(sys.modules, "shop", types.SimpleNamespace(app=app))
         monkeypatch.setenv("PRAGMATIC_DDD_APP", "shop:app")
         return app
@@ -54,7 +54,7 @@ def test_unconfirmed_events_are_shown_and_released_without_connect(cli, deploy, 
         engine = sa.create_engine(url, poolclass=sa.NullPool)
         app = deploy(engine, "cdc", **{"cdc.database-password": "hunter2"})
         cli("cdc config").assert_error(1, "does not exist")
-        app.store.table.create(engine)
+        app.store.table.metadata.create_all(engine)
         app.store.store([a_message("m1")])
         SqlAlchemyOutboxStore(engine, mode="switching").store([a_message("m2")])
 
@@ -94,6 +94,7 @@ def test_a_connector_is_applied_checked_and_removed(cli, deploy, outbox, driver,
         engine = create_async_engine(url.set(drivername=f"{url.get_backend_name()}+{driver}"))
     settings = {"cdc.connect-url": outbox.connect_url, "cdc.database-user": f"{outbox.name}_cdc"}
     app = deploy(engine, "relay", outbox.name, **settings)
+    app.store.table.metadata.create_all(outbox.store.engine)
 
     cli("cdc apply").assert_error(1, "topics create")
     assert cli("topics create --partitions 5").code == 0

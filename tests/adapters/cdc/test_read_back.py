@@ -274,7 +274,9 @@ def test_read_on_the_topics_is_the_only_permission_and_its_lack_is_logged_once(
     assert stage.rounds() == [None]
     allow(AclOperation.WRITE, *stage.topics[:2])
     assert stage.rounds(2) == [None, None]  # although there is nothing to read
-    (warning,) = [record for record in caplog.records if record.name == read_back.__name__]
+    (warning,) = [
+        record for record in caplog.records if record.name == "pragmatic_ddd.cdc.read_back"
+    ]
     assert "offset alone" in warning.getMessage()
     assert "Read on " in warning.getMessage()
 

@@ -49,7 +49,7 @@ class TestKafka(ForeignTopicTests):
     ):
         def create(**options):
             java = JavaFormat({"Bill": Billed}, **options)
-            app = application(events=[Billed], formats={topic: java}, durable=True)
+            app = application(events=[Billed], formats={topic: java})
             app.subscriber("ledger", event_type=Billed)(lambda event: ids.append(event.event_id))
             return app
 
@@ -86,7 +86,7 @@ class TestKafka(ForeignTopicTests):
         def decode(message):
             raise ValueError("not readable yet")
 
-        app = application(events=[Billed], formats={topic: decode}, durable=True)
+        app = application(events=[Billed], formats={topic: decode})
         app.subscriber("ledger", event_type=Billed)(print)
         app.create_topics()
         with app:

@@ -14,7 +14,9 @@ def an_application(space, folder, **arguments):
     engine, metadata = sa.create_engine(f"sqlite:///{folder}/a.db"), sa.MetaData()
     defaults = {"broker": space.client.url, "topic": space.exchange, "group": space.group}
     events = [OrderPlaced, OrderPaid]
-    app = Application(engine, metadata=metadata, events=events, **(defaults | arguments))
+    app = Application.service(
+        "shop", engine, metadata=metadata, events=events, **(defaults | arguments)
+    )
     metadata.create_all(engine)
     try:
         yield app

@@ -209,7 +209,7 @@ def test_a_handler_that_outlasts_the_shutdown_timeout_is_not_a_crash(space):
 
 
 def test_lost_connections_during_an_attempt_are_not_crashes(space, caplog):
-    caplog.set_level("INFO", "pragmatic_ddd_rabbitmq")
+    caplog.set_level("INFO", "pragmatic_ddd.rabbitmq")
     fill_queue(space, "a", "a", requeues=2)
     calls, finish = [], threading.Event()
 

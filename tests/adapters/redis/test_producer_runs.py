@@ -151,7 +151,7 @@ def test_a_full_server_is_an_outage(own, admin):
 
 
 def test_a_user_without_eval_publishes_one_event_at_a_time(own, admin, caplog):
-    caplog.set_level(logging.INFO, "pragmatic_ddd_redis")
+    caplog.set_level(logging.INFO, "pragmatic_ddd.redis")
     admin.execute_command("ACL", "SETUSER", "adder", "on", ">secret", "~shop*", "+xadd", "+info")
     run = a_run(5)
 

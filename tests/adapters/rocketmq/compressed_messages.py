@@ -9,11 +9,11 @@ import lz4.frame
 import pytest
 import sqlalchemy as sa
 import zstandard
-from sqlalchemy.orm import Session
 
 from pragmatic_ddd import DomainEvent
 from pragmatic_ddd.application.events.dead_letters import is_foreign
 from pragmatic_ddd_app import Application, JavaFormat
+from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_rocketmq_remoting.messages import MAX_BODY_BYTES, encode_properties
 from pragmatic_ddd_rocketmq_remoting.protocol import send_fields
 from tests.services import remoting
@@ -84,14 +84,16 @@ class CompressedMessageTests:
     def handled(self):
         return []
 
-    @pytest.fixture(params=[True, False], ids=["durable", "direct"])
+    @pytest.fixture(params=["service", "by hand"])
     def app(self, request, tmp_path, topic, handled):
+        """Yield the group's application. With a hand-wired consumer, it is not started."""
         metadata = sa.MetaData()
         formats = {
             f"{topic}-decoder": lambda message: Noted(aggregate_id=message.json()["name"]),
             f"{topic}-java": JavaFormat({"Noted": Noted}),
         }
-        app = Application(
+        app = Application.service(
+            "shop",
             sa.create_engine(f"sqlite:///{tmp_path}/shop.db", poolclass=sa.NullPool),
             metadata=metadata,
             broker=broker(self.over).url,
@@ -100,17 +102,32 @@ class CompressedMessageTests:
             group=f"{topic}-group",
             events=[Noted],
             formats=formats,
-            durable=request.param,
         )
 
-        def record(event: Noted, _: Session) -> None:
+        def record(event: Noted) -> None:
             handled.append(event.aggregate_id)
 
-        app.subscriber("record", topic=[topic, *formats], inbox=not request.param)(record)
+        app.subscriber("record", topic=[topic, *formats])(record)
         metadata.create_all(app.engine)
         app.create_topics()
-        with app:
+        consumer = app if request.param == "service" else self._wire_by_hand(topic, formats, record)
+        with consumer:
             yield app
+
+    def _wire_by_hand(self, topic, formats, handler):
+        """Return an event manager with one subscriber for each topic."""
+        topics = {f"record-{index}": name for index, name in enumerate([topic, *formats])}
+        keys = {f"event.topic.subscriber.{code}": name for code, name in topics.items()}
+        manager = broker(self.over).wire_by_hand(
+            OrjsonEventSerializer(EventTypeRegistry(Noted)),
+            topic=topic,
+            group=f"{topic}-group",
+            settings={**self.settings, **keys},
+            formats=formats,
+        )
+        for code in topics:
+            manager.register_subscriber(code, Noted, handler)
+        return manager
 
     def test_every_kind_of_message_is_handled_or_dead_lettered_and_redriven(
         self, app, topic, handled, monkeypatch

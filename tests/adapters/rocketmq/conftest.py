@@ -28,7 +28,20 @@ def topic() -> str:
 
 
 @pytest.fixture
-def events(topic: str) -> Iterator[RocketMqEventManager]:
-    with an_event_manager(topic) as manager:
+def sender() -> str:
+    """The sender of ``events``. A module that tests both overrides this."""
+    return "builtin"
+
+
+@pytest.fixture
+def events(topic: str, sender: str) -> Iterator[RocketMqEventManager]:
+    with an_event_manager(topic, sender=sender) as manager:
+        warm_up(manager)
+        yield manager
+
+
+@pytest.fixture
+def native(topic: str) -> Iterator[RocketMqEventManager]:
+    with an_event_manager(topic, sender="native") as manager:
         warm_up(manager)
         yield manager

@@ -23,10 +23,12 @@ class TestRocketMq(BroadcastMessengerContract):
             create_topic(topic)
         return orders, payments
 
-    @pytest.fixture
-    def messenger(self, destinations: tuple[str, str]) -> Iterator[BrokerBroadcastMessenger]:
+    @pytest.fixture(params=["builtin", "native"])
+    def messenger(
+        self, request: pytest.FixtureRequest, destinations: tuple[str, str]
+    ) -> Iterator[BrokerBroadcastMessenger]:
         resolver = topic_resolver(destinations[0])
-        with RocketMqEventManager(a_config(), serializer(), resolver) as events:
+        with RocketMqEventManager(a_config(sender=request.param), serializer(), resolver) as events:
             warm_up(events, *destinations)
             yield BrokerBroadcastMessenger(events)
 

@@ -79,7 +79,6 @@ class GatedBroker:
     gate: TcpGate
     attempts: int
     sender: str
-    consumer: str
     topic: str = attrs.field(factory=lambda: unique("contract"), init=False)
     group: str = attrs.field(factory=lambda: unique("contract"), init=False)
     _made_groups: set[str] = attrs.field(factory=set, init=False)
@@ -99,7 +98,6 @@ class GatedBroker:
         config = a_config(
             name_server=f"127.0.0.1:{self.names.port}",
             sender=self.sender,
-            consumer=self.consumer,
             consumer_group=self._made(group or self.group),
             send_msg_timeout=dt.timedelta(seconds=2),
             max_reconsume_times=self.attempts - 1,
@@ -179,9 +177,7 @@ class GatedBroker:
 
 
 @contextmanager
-def gated_broker(
-    attempts: int = _ATTEMPTS, sender: str = "builtin", consumer: str = "builtin"
-) -> Iterator[GatedBroker]:
+def gated_broker(attempts: int = _ATTEMPTS, sender: str = "builtin") -> Iterator[GatedBroker]:
     host, _, port = servers.rocketmq_name_server().partition(":")
     real = broker_port()
     with ExitStack() as stack:
@@ -189,16 +185,14 @@ def gated_broker(
         renaming = stack.enter_context(
             renaming_name_server((host, int(port)), real.address, f"127.0.0.1:{gate.port}")
         )
-        broker = GatedBroker(
-            stack.enter_context(TcpGate(renaming)), gate, attempts, sender, consumer
-        )
+        broker = GatedBroker(stack.enter_context(TcpGate(renaming)), gate, attempts, sender)
         yield broker
         broker.take_down()
 
 
 @pytest.mark.service("rocketmq")
 class TestRocketMq(EventManagerContract, BrokerContract, BrokerEngineContract):
-    """The built-in sender and consumer. ``test_native_contract`` binds the native client."""
+    """With the built-in sender. ``test_native_contract`` binds the native one."""
 
     patience: ClassVar[dt.timedelta] = dt.timedelta(seconds=90)
     attempts: ClassVar[int] = _ATTEMPTS

@@ -134,28 +134,3 @@ def test_log_folder_is_created_and_used(tmp_path: Path) -> None:
 
     assert result.returncode == 0, result.stderr
     assert list(folder.glob("*.log*"))
-
-
-@pytest.mark.parametrize(
-    ("text", "version", "works"),
-    [
-        ("CPP CORE VERSION: 2.1.0_cvs, BUILD TIME: 2023-09-07", (2, 1, 0), False),
-        ("VERSION: 2.2.0, BUILD DATE: 08-12-2020", (2, 2, 0), True),
-        ("VERSION: 10.0.1", (10, 0, 1), True),
-        ("", None, False),
-    ],
-)
-def test_the_version_says_whether_a_consumer_can_be_shut_down(
-    text: str, version: tuple[int, int, int] | None, works: bool
-) -> None:
-    library = client.NativeLibrary(
-        functions=None,
-        messages=None,  # type: ignore[arg-type]  # it is not called
-        send_orderly=lambda: 0,
-        register_orderly=lambda: None,
-        version_text=text,
-        path="",
-    )
-
-    assert library.version == version
-    assert library.can_shut_down_consumers is works

@@ -1,26 +1,26 @@
 """A cluster of two brokers that require an account."""
 
 import datetime as dt
+from collections import Counter
 from contextlib import suppress
 
 import pytest
 
-from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd.application.outbox import OutboxRelay, OutboxRelayConfig
 from pragmatic_ddd.errors import EventPublishError, InfrastructureError
 from pragmatic_ddd.ports import OutboxStatus
 from pragmatic_ddd_rocketmq import RocketMqStartError
-from pragmatic_ddd_rocketmq import consumer as consumer_module
 from pragmatic_ddd_rocketmq.config import remoting_client
 from pragmatic_ddd_rocketmq.topology import java_hash_code, jump_consistent_hash
 from pragmatic_ddd_rocketmq_remoting.offsets import store_initial_offsets
+from pragmatic_ddd_rocketmq_remoting.queues import queues_of
 from tests.adapters.rocketmq.letters import ids, no_progress, plant
 from tests.services import remoting
 from tests.services.rocketmq_cluster import QUEUES_PER_BROKER, acl_settings, disposable_cluster
 from tests.support import child
 from tests.support.databases import outbox_database, sqlite_engine
 from tests.support.shops.events import OrderPaid
-from tests.support.shops.rocketmq import a_config, a_stored_event, an_event_manager, unique
+from tests.support.shops.rocketmq import a_config, a_stored_event, an_event_manager, unique, warm_up
 from tests.support.waiting import holds
 
 # The first test also waits for the whole cluster to start.
@@ -56,9 +56,7 @@ def topic(cluster):
     [{"secret_key": "wrong-secret"}, {"access_key": "unknown"}, dict.fromkeys(_ACCOUNT)],
     ids=["wrong-secret", "unknown-account", "no-account"],
 )
-@pytest.mark.parametrize("client", ["builtin", "native"])
-def test_a_consumer_with_invalid_credentials_does_not_start(topic, settings, account, client):
-    settings |= {"consumer": client}
+def test_a_consumer_with_invalid_credentials_does_not_start(topic, settings, account):
     manager = an_event_manager(topic, consumer_group=unique("warehouse"), **settings | account)
     manager.register_subscriber("show", OrderPaid, print)
 
@@ -68,9 +66,9 @@ def test_a_consumer_with_invalid_credentials_does_not_start(topic, settings, acc
     assert "-secret" not in str(caught.value)
 
 
-@pytest.mark.parametrize("client", ["builtin", pytest.param("native", marks=pytest.mark.slow)])
-def test_a_consumer_with_valid_credentials_consumes(cluster, settings, client):
-    settings |= {"consumer": client}
+@pytest.mark.parametrize("sender", ["builtin", pytest.param("native", marks=pytest.mark.slow)])
+def test_a_consumer_with_valid_credentials_consumes(cluster, settings, sender):
+    settings |= {"sender": sender}
     topic = unique("events")
     cluster.create_topic(topic, "broker-b")
     with child.started(
@@ -91,27 +89,32 @@ def test_offsets_that_cannot_be_stored_are_reported(cluster, settings, caplog, s
     assert caplog.text.count("; the risk") == warnings
 
 
-def test_a_denial_after_the_start_is_logged(cluster, settings, caplog, monkeypatch):
-    monkeypatch.setattr(consumer_module, "_INTERVAL_SECONDS", 0.1)
-    topic, config = unique("late"), a_config(**settings | {"secret_key": "wrong-secret"})
-    access = consumer_module.ConsumerAccess(
-        name_servers=config.name_servers,
-        group="shop",
-        topics=[topic],
-        credentials=config.credentials,
+@pytest.mark.parametrize("pinned", [True, False], ids=["pinned", "unpinned"])
+def test_both_senders_choose_the_same_broker_and_queue(cluster, settings, pinned):
+    """Otherwise, changing ``rocketmq.sender`` in a rolling deploy would reorder events."""
+    topic = unique("events")
+    cluster.create_topic(topic, *_BROKERS, pinned=pinned)
+    aggregates = [*(f"order-{number}" for number in range(60)), "订单 😀"]
+
+    for sender in ("native", "builtin"):
+        with an_event_manager(topic, sender=sender, **settings) as manager:
+            warm_up(manager)
+            for aggregate in aggregates:
+                manager.publish_stored(a_stored_event(aggregate_id=aggregate))
+
+    queues = queues_of(remoting_client(a_config(**settings)), topic)
+    assert holds(
+        lambda: sum(len(queue.offsets()) for queue in queues) == 2 * len(aggregates), _DEADLINE
     )
-    access.start()
-    try:
-        assert f"no route for topic {topic}" in caplog.text
-        assert access.check_health() == ComponentHealth.not_ready("a topic has no route")
-        cluster.create_topic(topic, "broker-a")
-        assert holds(lambda: "denied consumer group shop" in caplog.text, _DEADLINE)
-        assert access.check_health() == ComponentHealth.not_ready("a broker denies access")
-    finally:
-        access.stop()
+    for queue in queues:
+        stored = [message.properties["ce_subject"] for message in queue.read(queue.offsets())]
+        assert set(Counter(stored).values()) == {2}
 
 
-def test_an_unpinned_topic_is_reported_with_the_command_that_pins_it(cluster, settings, caplog):
+@pytest.mark.parametrize("sender", ["builtin", "native"])
+def test_an_unpinned_topic_is_reported_with_the_command_that_pins_it(
+    cluster, settings, caplog, sender
+):
     topic = unique("unpinned")
     cluster.create_topic(topic, *_BROKERS)
     command = (
@@ -124,7 +127,7 @@ def test_an_unpinned_topic_is_reported_with_the_command_that_pins_it(cluster, se
             manager.publish_stored(a_stored_event())
         return command in caplog.text
 
-    with an_event_manager(topic, **settings) as manager:
+    with an_event_manager(topic, sender=sender, **settings) as manager:
         assert holds(warns, _DEADLINE)
 
 
@@ -183,8 +186,9 @@ def test_diagnose_finds_a_size_limit_and_a_group_that_the_broker_will_not_create
     assert missing.fix.endswith(f"-g {group}")
 
 
+@pytest.mark.parametrize("sender", ["builtin", "native"])
 def test_only_the_aggregates_of_a_dead_broker_wait_and_they_use_no_attempts(
-    cluster, topic, settings, tmp_path, caplog
+    cluster, topic, settings, tmp_path, caplog, *, sender
 ):
     on_a, on_b = [], []
     for aggregate in map(str, range(20)):
@@ -207,7 +211,7 @@ def test_only_the_aggregates_of_a_dead_broker_wait_and_they_use_no_attempts(
 
     with (
         outbox_database(sqlite_engine(tmp_path)) as database,
-        an_event_manager(topic, **settings) as manager,
+        an_event_manager(topic, sender=sender, **settings) as manager,
     ):
         store = database.store()
         relay = OutboxRelay(

@@ -23,6 +23,8 @@ def bound(**settings: str) -> RocketMqConfig:
 def test_every_key_is_read() -> None:
     config = bound(
         name_server="ns-1:9876;ns-2:9876",
+        sender="native",
+        consumer="builtin",
         producer_group="shop-producer",
         consumer_group="shop",
         send_msg_timeout="5s",
@@ -56,6 +58,7 @@ def test_only_the_name_server_is_needed() -> None:
 
     assert config.send_msg_timeout == dt.timedelta(seconds=3)
     assert config.retry_times_when_send_failed == 0
+    assert config.sender == "builtin"
     assert config.consumer_group is None
     assert config.library_path is None
     assert config.log_folder_path is None

@@ -80,7 +80,7 @@ def tries(monkeypatch: pytest.MonkeyPatch) -> list[OutgoingMessage]:
 
 @pytest.fixture
 def manager(answers: ChangedAnswers, topic: str) -> Iterator[RocketMqEventManager]:
-    with an_event_manager(topic) as manager:
+    with an_event_manager(topic, sender="native") as manager:
         warm_up(manager)
         yield manager
 
@@ -153,7 +153,7 @@ def test_unconfirmed_message_is_resent_with_the_same_id(
 def test_unstarted_manager_sends_no_row_and_uses_no_attempt(
     topic: str, database: OutboxDatabase
 ) -> None:
-    manager = an_event_manager(topic)
+    manager = an_event_manager(topic, sender="native")
 
     def mend() -> None:
         manager.start()

@@ -1,4 +1,4 @@
-"""Consumers in their own processes, mostly native, beyond the broker contract."""
+"""Consumers in their own processes, beyond the broker contract."""
 
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
@@ -7,7 +7,7 @@ import pytest
 
 from pragmatic_ddd_rocketmq import RocketMqEventManager
 from tests.adapters.rocketmq.unreadable_messages import dead_letters, send_raw
-from tests.services.admin import create_consumer_group, create_topic
+from tests.services.admin import create_topic
 from tests.services.rocketmq_messages import stored_messages
 from tests.support import child
 from tests.support.shops.events import OrderPaid
@@ -19,6 +19,7 @@ pytestmark = pytest.mark.service("rocketmq")
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("sender", ["builtin", "native"])
 def test_the_events_of_an_aggregate_arrive_in_order(
     events: RocketMqEventManager, topic: str
 ) -> None:
@@ -45,8 +46,8 @@ def test_the_events_of_an_aggregate_arrive_in_order(
     assert all(totals == list(range(40)) for totals in arrived.values())
 
 
-@pytest.mark.parametrize("client", ["builtin", "native"])
-def test_a_dead_letter_records_its_origin_and_error(topic, client):
+@pytest.mark.parametrize("sender", ["builtin", "native"])
+def test_a_dead_letter_records_its_origin_and_error(topic, sender):
     group = unique("warehouse")
     create_topic(f"{group}-dead-letter", 1)
     # Only gRPC rejects these control characters, so the letter must keep them.
@@ -54,7 +55,7 @@ def test_a_dead_letter_records_its_origin_and_error(topic, client):
     body = b'{"aggregate_id":"order-1"}'
     send_raw(topic, OrderPaid.event_type, "event-1", body, properties=properties)
 
-    with child.started(f"{_PROGRAMS}:fail_always", topic, group, client) as consumer:
+    with child.started(f"{_PROGRAMS}:fail_always", topic, group, sender) as consumer:
         consumer.wait_for_line("was dead-lettered")
 
     (original,) = stored_messages(topic)
@@ -71,23 +72,6 @@ def test_a_dead_letter_records_its_origin_and_error(topic, client):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("backoff", [2.5, 25])
-def test_redeliveries_during_a_backoff_use_no_attempts(events, topic, backoff):
-    """The library redelivers every second, and changes its schedule after 16 times."""
-    group = unique("warehouse")
-    create_consumer_group(group, max_retries=0)
-    for total in (1, 2):
-        events.publish(OrderPaid(aggregate_id="order-1", total=total))
-
-    with child.started(f"{_PROGRAMS}:fail_first_call", topic, group, backoff) as consumer:
-        consumer.wait_for_line("handled 2")
-
-    first, second = (line for line in consumer.output if line.startswith("handled"))
-    assert first.startswith("handled 1 True running; retrying 1 message")
-    assert second == "handled 2 True running"
-
-
-@pytest.mark.slow
 def test_hanging_handler_does_not_block_process_exit(
     events: RocketMqEventManager, topic: str
 ) -> None:
@@ -100,21 +84,3 @@ def test_hanging_handler_does_not_block_process_exit(
         line = consumer.wait_for_line("still running")
         assert line.startswith("ERROR")
         assert consumer.end() == 0
-
-
-@pytest.mark.slow
-def test_restarting_a_stopped_group_in_the_same_process_fails(
-    events: RocketMqEventManager, topic: str
-) -> None:
-    """Before 2.2 the stopped consumer keeps its queues: a second one would never get them."""
-    with child.started(f"{_PROGRAMS}:restart_the_group", topic) as consumer:
-        consumer.wait_for_line("started")
-        consumer.tell("")
-        lines = consumer.wait_for(
-            lambda lines: any(
-                line.startswith(("RocketMqStartError", "not needed")) for line in lines
-            )
-        )
-        assert consumer.end() == 0
-
-    assert any("holds its queues" in line or line == "not needed" for line in lines)

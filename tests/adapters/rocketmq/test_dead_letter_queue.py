@@ -110,10 +110,10 @@ def test_a_read_omits_letters_that_arrive_after_its_start(queue):
     assert len(list(letters)) == 32
 
 
-def test_a_body_that_the_native_client_compressed_is_decompressed(queue, events):
+def test_a_body_that_the_native_client_compressed_is_decompressed(queue, native):
     topic, body = f"{queue.group}-dead-letter", b'{"note":"' + b"x" * 20_000 + b'"}'
-    warm_up(events, topic)
-    events._producer.send(a_message(topic=topic, body=body))
+    warm_up(native, topic)
+    native._producer.send(a_message(topic=topic, body=body))
 
     assert holds(
         lambda: [letter.payload for letter in queue.read()] == [body], dt.timedelta(seconds=10)

@@ -5,8 +5,6 @@ import pytest
 from pragmatic_ddd_rocketmq.messages import MAX_BODY_BYTES
 from tests.adapters.rocketmq.unreadable_messages import (
     assert_all_are_dead_letters,
-    dead_letters,
-    send_raw,
     send_unreadable_messages,
 )
 from tests.services.admin import create_topic
@@ -26,21 +24,11 @@ def group():
     return group
 
 
-@pytest.mark.parametrize("client", ["builtin", pytest.param("native", marks=pytest.mark.slow)])
-def test_any_message_can_be_dead_lettered(topic, group, client):
-    with child.started(f"{_PROGRAMS}:show_totals", topic, group, client) as consumer:
+@pytest.mark.parametrize("sender", ["builtin", pytest.param("native", marks=pytest.mark.slow)])
+def test_any_message_can_be_dead_lettered(topic, group, sender):
+    with child.started(f"{_PROGRAMS}:show_totals", topic, group, sender) as consumer:
         consumer.wait_for_line("started")
         send_unreadable_messages(topic, OrderPaid.event_type)
         consumer.wait_for_line("paid 7")
 
     assert_all_are_dead_letters(group, max_body_bytes=MAX_BODY_BYTES)
-
-
-@pytest.mark.slow
-def test_a_library_without_the_cpp_accessor_keeps_the_body_up_to_its_first_nul(topic, group):
-    program = f"{_PROGRAMS}:show_totals_without_the_cpp_accessor"
-    with child.started(program, topic, group) as consumer:
-        consumer.wait_for_line("started")
-        send_raw(topic, OrderPaid.event_type, "nul", b"a\0b")
-
-        assert dead_letters(group, 1)["nul"].body == b"a"

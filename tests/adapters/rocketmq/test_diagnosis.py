@@ -9,7 +9,6 @@ from tests.adapters.rocketmq.stand_in import renaming_name_server
 from tests.services import remoting
 from tests.services.rocketmq import broker_port
 from tests.support import servers
-from tests.support.script import run_program
 from tests.support.shops.rocketmq import an_event_manager, unique
 from tests.support.waiting import holds
 
@@ -61,15 +60,6 @@ def test_a_topic_that_is_paused_to_add_queues_is_not_simply_opened():
     assert '"Add queues" or "Remove queues"' in finding.fix
     assert "-w 4" not in finding.fix
     assert finding.fix.endswith(f"-t {topic} -r 4 -w 2 -p 6")
-
-
-def test_a_consumer_that_cannot_use_the_library_is_reported():
-
-    done = run_program("tests.adapters.rocketmq.programs.diagnosis:diagnose_without_a_library")
-    builtin, native = done.stdout.splitlines()
-
-    assert builtin == "[]"
-    assert "no librocketmq at none.so" in native
 
 
 def test_an_unreachable_broker_is_reported_once(topic):

@@ -1,6 +1,8 @@
 """The event manager against a real broker."""
 
 import logging
+import socket
+from collections.abc import Iterator
 
 import pytest
 
@@ -26,6 +28,18 @@ from tests.support.shops.rocketmq import a_stored_event, an_event_manager, warm_
 pytestmark = pytest.mark.service("rocketmq")
 
 
+@pytest.fixture(params=["builtin", "native"])
+def sender(request: pytest.FixtureRequest) -> str:
+    return request.param
+
+
+@pytest.fixture
+def closed_address() -> Iterator[str]:
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        yield f"127.0.0.1:{closed.getsockname()[1]}"
+
+
 def test_it_is_an_event_manager(events: RocketMqEventManager) -> None:
     manager: IEventManager = events
 
@@ -49,9 +63,9 @@ def test_an_event_is_published_whether_or_not_anybody_subscribes(
     assert first != second
 
 
-def test_direct_publishing_is_counted(topic: str) -> None:
+def test_direct_publishing_is_counted(topic: str, sender: str) -> None:
     metrics = CountingMetrics()
-    manager = an_event_manager(topic)
+    manager = an_event_manager(topic, sender=sender)
     manager.metrics = metrics
     with manager:
         warm_up(manager)
@@ -103,8 +117,8 @@ class _NoTopics:
         raise ConfigurationError([f"no topic for {event_type}"])
 
 
-def test_before_the_start_and_after_the_shutdown_nothing_is_sent(topic: str) -> None:
-    manager = an_event_manager(topic)
+def test_before_the_start_and_after_the_shutdown_nothing_is_sent(topic: str, sender: str) -> None:
+    manager = an_event_manager(topic, sender=sender)
     with pytest.raises(BrokerUnavailableError, match="not been started"):
         manager.publish_stored(a_stored_event())
 
@@ -132,29 +146,38 @@ def test_a_manager_that_was_never_started_is_shut_down(topic: str) -> None:
         manager.start()
 
 
-def test_two_managers_live_in_one_process(events: RocketMqEventManager, topic: str) -> None:
-    with an_event_manager(topic) as other:
+def test_two_managers_live_in_one_process(
+    events: RocketMqEventManager, topic: str, sender: str
+) -> None:
+    with an_event_manager(topic, sender=sender) as other:
         warm_up(other)
         assert other.publish_stored(a_stored_event()).text
         assert events.publish_stored(a_stored_event()).text
     assert events.publish_stored(a_stored_event()).text
 
 
-def test_a_check_at_start_needs_a_broker(topic: str) -> None:
-    manager = an_event_manager(topic, name_server="127.0.0.1:1", check_at_start=True)
+def test_a_check_at_start_needs_a_broker(topic: str, sender: str, closed_address: str) -> None:
+    manager = an_event_manager(
+        topic, sender=sender, name_server=closed_address, check_at_start=True
+    )
     with pytest.raises(RocketMqStartError, match="no name server has a broker"):
         manager.start()
 
-    manager.config = an_event_manager(topic, check_at_start=True).config
+    manager.config = an_event_manager(topic, sender=sender, check_at_start=True).config
     with manager:
         warm_up(manager)
         assert manager.publish_stored(a_stored_event()).text
 
 
-def test_start_succeeds_without_a_broker_by_default(topic: str) -> None:
+@pytest.mark.parametrize(
+    ("sender", "error"), [("builtin", BrokerUnavailableError), ("native", EventUnconfirmedError)]
+)
+def test_start_succeeds_without_a_broker_by_default(
+    topic: str, sender: str, error: type[Exception], closed_address: str
+) -> None:
     with (
-        an_event_manager(topic, name_server="127.0.0.1:1") as manager,
-        pytest.raises(EventUnconfirmedError, match="no route"),
+        an_event_manager(topic, sender=sender, name_server=closed_address) as manager,
+        pytest.raises(error, match="no route"),
     ):
         manager.publish_stored(a_stored_event())
 

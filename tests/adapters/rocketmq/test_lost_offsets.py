@@ -55,7 +55,6 @@ class TestRocketMq(LostPositionTests):
     """The broker sets a message's time, so the deliveries are made to cover the later messages."""
 
     over = "rocketmq"
-    settings_without_wait = {"rocketmq.consumer": "native"}  # noqa: RUF012
 
     @pytest.fixture(autouse=True)
     def _without_purge(self, monkeypatch):

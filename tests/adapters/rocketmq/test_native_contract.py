@@ -1,4 +1,4 @@
-"""The broker contracts with the native client. CI runs those of publishing, and few others."""
+"""The broker contracts with the native sender. CI runs those of publishing, and few others."""
 
 import functools
 
@@ -19,12 +19,10 @@ _IN_CI = {
 
 
 @pytest.mark.service("rocketmq")
-class TestNativeClient(builtin.TestRocketMq):
-    hands_over = False  # librocketmq 2.1.0 keeps its queues until its process ends
-
+class TestNativeSender(builtin.TestRocketMq):
     @pytest.fixture
     def broker(self):
-        with builtin.gated_broker(sender="native", consumer="native") as broker:
+        with builtin.gated_broker(sender="native") as broker:
             yield broker
 
 
@@ -39,6 +37,6 @@ def _as_slow(test):
     return wrapper
 
 
-for _name in dir(TestNativeClient):
+for _name in dir(TestNativeSender):
     if _name.startswith("test_") and _name not in _IN_CI:
-        setattr(TestNativeClient, _name, _as_slow(getattr(TestNativeClient, _name)))
+        setattr(TestNativeSender, _name, _as_slow(getattr(TestNativeSender, _name)))

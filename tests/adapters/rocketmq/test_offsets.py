@@ -8,7 +8,6 @@ from pragmatic_ddd_rocketmq_remoting.offsets import store_initial_offsets
 from pragmatic_ddd_rocketmq_remoting.protocol import RequestCode
 from tests.services.admin import create_topic
 from tests.services.rocketmq import broker_port
-from tests.support import child
 from tests.support.shops.events import OrderPaid
 from tests.support.shops.rocketmq import a_config, an_event_manager, unique, warm_up
 
@@ -25,15 +24,13 @@ def stored_offset(group, topic, queue):
     ).fields.get("offset")
 
 
-@pytest.mark.parametrize("client", ["builtin", pytest.param("native", marks=pytest.mark.slow)])
-def test_start_stores_an_offset_for_every_queue_of_a_new_group(client):
+def test_start_stores_an_offset_for_every_queue_of_a_new_group():
     topic, group = unique("events"), unique("warehouse")
     create_topic(topic, 3)
-    with child.started(
-        "tests.adapters.rocketmq.programs.offsets:consume", topic, client, group
-    ) as consumer:
-        consumer.wait_for_line("started")
+    events = an_event_manager(topic, consumer_group=group)
+    events.register_subscriber("show", OrderPaid, print)
 
+    with events:
         assert [stored_offset(group, topic, queue) for queue in range(3)] == ["0", "0", "0"]
 
 

@@ -90,7 +90,7 @@ def test_process_exits_even_if_libc_cannot_keep_the_status() -> None:
 
 
 def test_process_exits_normally_under_load() -> None:
-    """Native threads deliver into an interpreter that is going down."""
+    """Native sends and handlers are still running while the interpreter shuts down."""
     topic = unique("ends")
     create_topic(topic)
 

@@ -12,7 +12,6 @@ from pragmatic_ddd.errors import (
     PartitionUnavailableError,
 )
 from pragmatic_ddd.ports import Receipt
-from pragmatic_ddd_rocketmq import RocketMqStartError
 from pragmatic_ddd_rocketmq.config import remoting_client
 from pragmatic_ddd_rocketmq.errors import NoRouteError
 from pragmatic_ddd_rocketmq.messages import MAX_BODY_BYTES, SHARDING_KEY
@@ -23,7 +22,6 @@ from tests.adapters.rocketmq.letters import ids, no_progress, plant
 from tests.services import remoting
 from tests.services.admin import MessageType
 from tests.services.rocketmq_cluster import QUEUES_PER_BROKER, disposable_cluster
-from tests.support.shops.events import OrderPaid
 from tests.support.shops.rocketmq import (
     a_config,
     a_message,
@@ -51,7 +49,7 @@ def cluster(tmp_path_factory):
 @pytest.fixture
 def settings(cluster):
     timeout = dt.timedelta(seconds=30)
-    return {"name_server": cluster.proxy_remoting, "sender": "builtin", "send_msg_timeout": timeout}
+    return {"name_server": cluster.proxy_remoting, "send_msg_timeout": timeout}
 
 
 def _topic(cluster, kind=MessageType.FIFO, name=None):
@@ -167,8 +165,8 @@ def test_dead_letters_are_redriven_and_discarded(cluster, settings, kind):
     direct = an_event_manager(topic, consumer_group=group, name_server=cluster.name_server.address)
     for _ in range(2):
         plant(direct.dead_letter_queue(), dead_letter_topic=topic)
-    default_sender = settings | {"sender": "auto"}  # a redrive must not use librocketmq
-    letters = an_event_manager(topic, consumer_group=group, **default_sender).dead_letter_queue()
+    native = settings | {"sender": "native"}  # a redrive must not use librocketmq
+    letters = an_event_manager(topic, consumer_group=group, **native).dead_letter_queue()
     first, second = ids(letters)
 
     assert letters.redrive([first], no_progress) == 1
@@ -192,26 +190,14 @@ def test_a_publisher_with_the_builtin_sender_has_no_findings(cluster, settings):
 def test_the_native_sender_is_reported(cluster, settings, caplog):
     topic = _topic(cluster)
 
-    with an_event_manager(topic, **settings | {"sender": "auto"}) as manager:
+    with an_event_manager(topic, sender="native", **settings) as manager:
         with pytest.raises(EventUnconfirmedError):
             manager.publish_stored(a_stored_event())
         (finding,) = manager.diagnose([topic])
 
-        assert holds(lambda: "rocketmq.sender = builtin" in caplog.text, _DEADLINE)
-    assert "rocketmq.sender = builtin" in finding.fix
-
-
-def test_native_subscribers_do_not_start(cluster, settings):
-    topic, group = _topic(cluster), unique("warehouse")
-    _topic(cluster, name=f"{group}-dead-letter")
-    manager = an_event_manager(topic, consumer="native", consumer_group=group, **settings)
-    manager.register_subscriber("show", OrderPaid, print)
-
-    (finding,) = manager.diagnose([topic])
+        assert holds(lambda: "remove rocketmq.sender = native" in caplog.text, _DEADLINE)
     assert finding.severity == "error"
-    assert "rocketmq.consumer = builtin" in finding.fix
-    with pytest.raises(RocketMqStartError, match=r"proxy.*rocketmq\.consumer = builtin"):
-        manager.start()
+    assert "remove rocketmq.sender = native" in finding.fix
 
 
 def test_a_pin_that_the_proxy_hides_is_not_reported_as_missing(cluster, settings, caplog):

@@ -9,13 +9,13 @@ _PROGRAMS = "tests.adapters.rocketmq.programs.runtime"
 pytestmark = pytest.mark.service("rocketmq")
 
 
-@pytest.mark.parametrize("client", ["builtin", pytest.param("native", marks=pytest.mark.slow)])
-def test_it_publishes_and_consumes_under_gevent(topic, client):
+@pytest.mark.parametrize("sender", ["builtin", pytest.param("native", marks=pytest.mark.slow)])
+def test_it_publishes_and_consumes_under_gevent(topic, sender):
 
     done = run_program(
         "tests.adapters.rocketmq.programs.under_gevent:publish_and_consume",
         topic,
-        client,
+        sender,
         timeout_seconds=120,
     )
 
@@ -30,9 +30,9 @@ def test_a_log_folder_that_the_library_does_not_use_is_reported(tmp_path):
     assert (str(tmp_path / "first") in done.stderr) != any((tmp_path / "first").iterdir())
 
 
-@pytest.mark.parametrize("client", ["builtin", pytest.param("native", marks=pytest.mark.slow)])
-def test_the_shutdown_timeout_applies_when_the_process_exits(topic, client):
+@pytest.mark.parametrize("sender", ["builtin", pytest.param("native", marks=pytest.mark.slow)])
+def test_the_shutdown_timeout_applies_when_the_process_exits(topic, sender):
 
-    done = run_program(f"{_PROGRAMS}:exit_during_a_handler", topic, client, timeout_seconds=120)
+    done = run_program(f"{_PROGRAMS}:exit_during_a_handler", topic, sender, timeout_seconds=120)
 
     assert "a handler is still running" in done.stderr

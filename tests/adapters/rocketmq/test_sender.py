@@ -27,7 +27,7 @@ from tests.support.waiting import holds
 
 pytestmark = pytest.mark.service("rocketmq")
 
-_BUILTIN = {"sender": "builtin", "send_msg_timeout": dt.timedelta(seconds=30)}
+_BUILTIN = {"send_msg_timeout": dt.timedelta(seconds=30)}
 _RECEIPT = re.compile(r"([0-9A-F]{32}) at offset (\d+) on (\S+)")
 # These concern the request, and RocketMQ 5.5 does not copy them to the messages of a batch.
 _REQUEST_PROPERTIES = ("CLUSTER", "MSG_REGION", "TRACE_ON", "WAIT")
@@ -52,14 +52,14 @@ def _ids(topic, aggregate):
     return [properties["ce_id"] for properties in stored if properties["ce_subject"] == aggregate]
 
 
-def test_both_senders_store_the_same_message_in_the_same_queue(events, builtin, topic):
+def test_both_senders_store_the_same_message_in_the_same_queue(native, builtin, topic):
     aggregates = [*(f"order-{number}" for number in range(12)), "订单 😀", 'a"\\b']
     messages = [
         a_stored_event(aggregate_id=aggregate_id, headers={"correlation-id": "ü"})
         for aggregate_id in aggregates
     ]
     receipts = [
-        manager.publish_stored(message) for manager in (events, builtin) for message in messages
+        manager.publish_stored(message) for manager in (native, builtin) for message in messages
     ]
     for run in builtin.publish_runs([[message, message] for message in messages]):
         receipts += run
@@ -74,8 +74,8 @@ def test_both_senders_store_the_same_message_in_the_same_queue(events, builtin, 
         copies.setdefault(properties["ce_id"], []).append((copy.queue, copy.body, properties))
     assert not stored
     for message in messages:
-        native, *others = copies[message.message_id]
-        assert others == [native] * 3
+        of_native, *others = copies[message.message_id]
+        assert others == [of_native] * 3
 
 
 def test_concurrent_runs_keep_their_order(builtin, topic):

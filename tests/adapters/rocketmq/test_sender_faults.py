@@ -58,7 +58,7 @@ def connect(stack):
     def connect(*name_servers, timeout=_DEADLINE, **changes):
         addresses = ";".join(server.address for server in name_servers)
         manager = an_event_manager(
-            "shop", name_server=addresses, sender="builtin", send_msg_timeout=timeout, **changes
+            "shop", name_server=addresses, send_msg_timeout=timeout, **changes
         )
         return stack.enter_context(manager)
 

@@ -4,14 +4,17 @@ import importlib.metadata
 import json
 
 import pytest
+import sqlalchemy as sa
 
 from pragmatic_ddd.application.configuration import MappingConfigurationSource
 from pragmatic_ddd.errors import ConfigurationError
+from pragmatic_ddd_app import Application
 from pragmatic_ddd_app.wiring.brokers import broker_at
 from pragmatic_ddd_rocketmq import RocketMqConfig
 from tests.adapters.rocketmq.letters import plant
 from tests.services.admin import create_topic
 from tests.services.rocketmq_messages import stored_messages
+from tests.support import servers
 from tests.support.script import run_program
 from tests.support.shops.rocketmq import a_stored_event, an_event_manager, unique
 
@@ -19,12 +22,10 @@ from tests.support.shops.rocketmq import a_stored_event, an_event_manager, uniqu
 @pytest.mark.parametrize(
     ("settings", "error"),
     [
-        ({"sender": "python"}, "must be one of auto, native, builtin"),
+        ({"sender": "python"}, "must be builtin or native"),
         ({"sender": "native", "tls": True}, "use 'builtin'"),
         ({"sender": "native", "namespace": "tenant"}, "use 'builtin'"),
-        ({"consumer": "auto"}, "must be one of builtin, native"),
-        ({"consumer": "native", "tls": True}, "use 'builtin'"),
-        ({"consumer": "native", "namespace": "tenant"}, "use 'builtin'"),
+        ({"consumer": "auto"}, "must be builtin"),
         ({"namespace": "a b"}, "namespace = 'a b'"),
         ({"tls_ca_file": "ca.pem"}, "need tls = true"),
         ({"tls": True, "tls_key_file": "key.pem"}, "needs a tls_certificate_file"),
@@ -35,12 +36,36 @@ def test_invalid_settings_are_rejected(settings, error):
         RocketMqConfig(name_server="localhost:9876", **settings)
 
 
+@pytest.mark.parametrize(
+    ("key", "value", "advice"),
+    [
+        ("rocketmq.consumer", "native", "Remove the setting: the built-in consumer continues"),
+        ("rocketmq.sender", "auto", "Remove the setting to use the built-in sender, or set it to"),
+        ("rocketmq.library", "/opt/librocketmq.so", "or set rocketmq.sender = native"),
+        ("rocketmq.log-folder", "/var/log/shop", "or set rocketmq.sender = native"),
+    ],
+)
+def test_a_service_names_a_setting_that_would_have_no_effect(key, value, advice, tmp_path):
+    with pytest.raises(ConfigurationError) as caught:
+        Application.service(
+            "shop",
+            sa.create_engine(f"sqlite:///{tmp_path}/shop.db"),
+            metadata=sa.MetaData(),
+            broker=f"rocketmq://{servers.rocketmq_name_server()}",
+            topic="shop",
+            settings={key: value},
+        )
+
+    assert key in str(caught.value)
+    assert advice in str(caught.value)
+
+
 def test_an_application_does_not_require_the_client(monkeypatch):
     def distribution(name):
         raise importlib.metadata.PackageNotFoundError(name)
 
     monkeypatch.setattr(importlib.metadata, "distribution", distribution)
-    settings = MappingConfigurationSource({"rocketmq.sender": "builtin"})
+    settings = MappingConfigurationSource({})
 
     broker = broker_at("rocketmq://mq:9876", topic="shop", group=None, events=[], settings=settings)
 
@@ -53,9 +78,21 @@ def test_a_missing_tls_file_is_named(tmp_path):
 
 
 @pytest.mark.service("rocketmq")
-def test_auto_prefers_the_native_client_which_publishes_no_runs(events):
-    assert not events.publishes_runs
-    assert len(events.publish_runs([[a_stored_event(), a_stored_event()]])[0]) == 1
+def test_the_native_sender_publishes_no_runs(native):
+    assert not native.publishes_runs
+    assert len(native.publish_runs([[a_stored_event(), a_stored_event()]])[0]) == 1
+
+
+@pytest.mark.service("rocketmq")
+def test_an_available_library_is_loaded_only_for_the_native_sender(topic):
+    done = run_program(
+        "tests.adapters.rocketmq.programs.sender_selection:publish_with_each_sender",
+        topic,
+        timeout_seconds=120,
+        variables={"PRAGMATIC_DDD_ROCKETMQ_LIBRARY": str(servers.rocketmq_library() or "")},
+    )
+
+    assert done.stdout.splitlines() == ["default False", "native True"], done.stderr
 
 
 @pytest.mark.service("rocketmq")
@@ -75,10 +112,7 @@ def test_without_the_client_it_publishes_redrives_and_survives_a_fork(topic):
     )
 
     assert done.returncode == 0, done.stderr
-    consumer, native, configured = json.loads(done.stdout)
-    assert "the native consumer needs librocketmq" in consumer
-    assert "use the built-in consumer" in consumer
+    native, configured = json.loads(done.stdout)
     assert "install the client" in native
     assert "no librocketmq at missing.so" in configured
-    assert done.stderr.count("publishing with the built-in sender") == 1
     assert len({message.properties["UNIQ_KEY"] for message in stored_messages(topic)}) == 41

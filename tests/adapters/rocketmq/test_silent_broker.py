@@ -1,4 +1,4 @@
-"""A broker that takes everything and never answers: bounded calls, and no attempt lost."""
+"""The native sender with a broker that never responds: bounded calls, and no attempt lost."""
 
 import time
 from collections.abc import Iterator
@@ -26,7 +26,9 @@ _TOLERANCE = seconds(1)
 def manager() -> Iterator[RocketMqEventManager]:
     with (
         silent_broker() as name_server,
-        an_event_manager("events", name_server=name_server, send_msg_timeout=_TIMEOUT) as manager,
+        an_event_manager(
+            "events", sender="native", name_server=name_server, send_msg_timeout=_TIMEOUT
+        ) as manager,
     ):
         yield manager
 

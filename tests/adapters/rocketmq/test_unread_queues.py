@@ -42,7 +42,7 @@ def _is_sent(manager, queue):
 def test_events_for_a_queue_without_a_reader_wait_until_the_topic_is_repaired(topic):
     _set_queues(topic, read=1, write=2)
 
-    with an_event_manager(topic, sender="builtin") as manager:
+    with an_event_manager(topic) as manager:
         assert (_is_sent(manager, 0), _is_sent(manager, 1)) == (True, False)
         _set_queues(topic, read=3, write=2)  # as while queues are removed
         eventually(lambda: _is_sent(manager, 1))

@@ -83,8 +83,7 @@ def test_a_body_that_the_remoting_client_compresses_reaches_a_grpc_consumer() ->
     assert {event.aggregate_id: event.total for _, event in found} == dict.fromkeys(_AGGREGATES, 7)
 
 
-def test_a_grpc_consumer_reads_the_builtin_senders_batches_in_order(monkeypatch) -> None:
-    monkeypatch.delenv("PRAGMATIC_DDD_ROCKETMQ_LIBRARY", raising=False)
+def test_a_grpc_consumer_reads_the_builtin_senders_batches_in_order() -> None:
     topic, calls = a_topic(2), SubscriberCalls()
     consumer = an_event_manager(topic, consumer_group=a_group())
     consumer.register_subscriber("note", OrderPaid, lambda event: calls.add("note", event))

@@ -37,7 +37,7 @@ def _levels(caplog, text):
 
 
 def test_a_new_group_receives_all_events_of_a_recent_topic(topic, caplog):
-    caplog.set_level(logging.INFO, "pragmatic_ddd_rocketmq_remoting")
+    caplog.set_level(logging.INFO, "pragmatic_ddd.rocketmq_remoting")
     name_server = servers.rocketmq_name_server()
     _publish(topic, [1, 2, 3])
     wait_until_stored(name_server, topic, 3)

@@ -34,6 +34,7 @@ class Kafka(Broker):
     victim = "kafka"
     url = f"kafka://{servers.kafka_bootstrap()}"
     manager = KafkaEventManager
+    config = KafkaConfig
     address = MappingProxyType({"kafka.bootstrap-servers": servers.kafka_bootstrap()})
     settings = MappingProxyType({"kafka.session-timeout": "4s"})
     one_attempt = MappingProxyType({"kafka.max-attempts": 1})

@@ -15,6 +15,7 @@ class RabbitMq(Broker):
     victim = "rabbitmq"
     url = servers.rabbitmq_url()
     manager = RabbitMqEventManager
+    config = RabbitMqConfig
     address = MappingProxyType({"rabbitmq.url": url})
     settings = MappingProxyType({"rabbitmq.heartbeat": "3s"})
     one_attempt = MappingProxyType({"rabbitmq.max-attempts": 1})

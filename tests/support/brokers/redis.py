@@ -17,6 +17,7 @@ class Redis(Broker):
     victim = "redis"
     url = servers.redis_url()
     manager = RedisStreamsEventManager
+    config = RedisConfig
     address = MappingProxyType({"redis.url": url})
     settings = MappingProxyType({"redis.lease": "2s", "redis.partitions": 2})
     one_attempt = MappingProxyType({"redis.max-attempts": 1})

@@ -1,7 +1,13 @@
-"""RocketMQ over its remoting protocol, with the built-in consumer. librocketmq only sends."""
+"""RocketMQ over its remoting protocol.
+
+An ``Application`` publishes with the default, built-in sender. The hand-wired event manager
+publishes through rocketmq-client-python. ``ROCKETMQ_SENDER`` selects one sender for both.
+"""
 
 import os
 from types import MappingProxyType
+
+import attrs
 
 from pragmatic_ddd.ports import IEventManager, IEventMetrics, IEventSerializer
 from pragmatic_ddd_rocketmq import RocketMqConfig, RocketMqEventManager
@@ -11,6 +17,11 @@ from tests.support.brokers.broker import Broker, Lane
 from tests.support.brokers.topics import only
 
 _LIBRARY = servers.rocketmq_library()
+_SENDER = os.environ.get("ROCKETMQ_SENDER")
+
+NATIVE_SENDER = MappingProxyType(
+    {"rocketmq.sender": "native"} | ({"rocketmq.library": str(_LIBRARY)} if _LIBRARY else {})
+)
 
 
 class RocketMq(Broker):
@@ -19,8 +30,9 @@ class RocketMq(Broker):
     victim = "rocketmq-broker"
     url = f"rocketmq://{servers.rocketmq_name_server()}"
     manager = RocketMqEventManager
+    config = RocketMqConfig
     address = MappingProxyType({"rocketmq.name-server": servers.rocketmq_name_server()})
-    settings = MappingProxyType({"rocketmq.library": str(_LIBRARY)} if _LIBRARY else {})
+    settings = NATIVE_SENDER if _SENDER == "native" else MappingProxyType({})
     one_attempt = MappingProxyType({"rocketmq.max-reconsume-times": 0})
     takeover_seconds = 150  # the broker drops a silent member after two minutes
 
@@ -32,11 +44,12 @@ class RocketMq(Broker):
     ) -> IEventManager:
         config = RocketMqConfig(
             name_server=servers.rocketmq_name_server(),
-            sender=os.environ.get("ROCKETMQ_SENDER", "auto"),
+            sender=_SENDER or "native",
             consumer_group=lane.group,
-            library=None if _LIBRARY is None else str(_LIBRARY),
-            log_folder=lane.folder,
         )
+        if config.sender == "native":
+            library = None if _LIBRARY is None else str(_LIBRARY)
+            config = attrs.evolve(config, library=library, log_folder=lane.folder)
         return RocketMqEventManager(config, serializer, only(lane.topic), metrics=metrics)
 
 

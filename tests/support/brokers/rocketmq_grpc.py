@@ -17,6 +17,7 @@ class RocketMqGrpc(Broker):
     victim = "rocketmq-broker"
     url = f"rocketmq+grpc://{servers.rocketmq_grpc_endpoint()}"
     manager = RocketMqGrpcEventManager
+    config = RocketMqGrpcConfig
     address = MappingProxyType({"rocketmq-grpc.endpoints": servers.rocketmq_grpc_endpoint()})
     settings = MappingProxyType(
         {

@@ -1,13 +1,11 @@
 """A small shop on RocketMQ: its event manager and its messages."""
 
-import logging
 import time
 import uuid
 from typing import Any
 
 from pragmatic_ddd.application.configuration import MappingConfigurationSource
-from pragmatic_ddd.application.consumer.processing import MessageProcessor
-from pragmatic_ddd.application.events import ConfigurableTopicResolver, Redeliveries
+from pragmatic_ddd.application.events import ConfigurableTopicResolver
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_rocketmq.client import NativeLibrary, load_native_library
 from pragmatic_ddd_rocketmq.config import RocketMqConfig
@@ -31,12 +29,12 @@ def unique(name: str) -> str:
 
 
 def a_config(**changes: Any) -> RocketMqConfig:  # noqa: ANN401
-    library = servers.rocketmq_library()
-    settings: dict[str, Any] = {
-        "name_server": servers.rocketmq_name_server(),
-        "library": str(library) if library else None,
-        "log_folder": "build/rocketmq-client-logs",
-    }
+    """Return the settings for the tests' broker, and with ``sender="native"`` for their library."""
+    settings: dict[str, Any] = {"name_server": servers.rocketmq_name_server()}
+    if changes.get("sender") == "native":
+        library = servers.rocketmq_library()
+        settings["library"] = str(library) if library else None
+        settings["log_folder"] = "build/rocketmq-client-logs"
     return RocketMqConfig(**{**settings, **changes})
 
 
@@ -46,7 +44,7 @@ def an_event_manager(topic: str, **changes: Any) -> RocketMqEventManager:  # noq
 
 
 def a_library() -> NativeLibrary:
-    config = a_config()
+    config = a_config(sender="native")
     return load_native_library(config.library_path, config.log_folder_path)
 
 
@@ -112,14 +110,3 @@ def a_message(**changes: Any) -> OutgoingMessage:  # noqa: ANN401
         "tag": "shop.order.paid",
     }
     return OutgoingMessage(**{**fields, **changes})
-
-
-def processing(handler):
-    """Return the arguments with which a ``NativeConsumer`` passes raw messages to a handler."""
-    processor = MessageProcessor(
-        consumption=an_event_manager("unused")._consumption("unused"),
-        redeliveries=Redeliveries(max_attempts=3),
-        logger=logging.getLogger(__name__),
-        handle_batch=lambda batch: handler(batch[0].raw),
-    )
-    return {"processor": processor, "write_dead_letter": lambda *_: None}

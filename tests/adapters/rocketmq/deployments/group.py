@@ -6,7 +6,6 @@ import time
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
-from pathlib import Path
 from typing import NamedTuple
 
 import pytest
@@ -52,11 +51,6 @@ def repeating(action):
             future.result()
 
 
-def record(journal_file, member, event):
-    with Path(journal_file).open("a") as journal:
-        journal.write(f"{member} {event.aggregate_id} {event.total}\n")
-
-
 class Handled(NamedTuple):
     member: str
     aggregate: str
@@ -73,7 +67,6 @@ class Group(ExitStack):
         self.topic = unique(f"{prefix}events")
         self.settings = {
             "name_server": cluster.name_server.address,
-            "sender": "builtin",
             "send_msg_timeout": dt.timedelta(seconds=20),
             **settings,
         }
@@ -105,7 +98,8 @@ class Group(ExitStack):
         return self.enter_context(member)
 
     def record(self, member, event):
-        record(self.journal_file, member, event)
+        with self.journal_file.open("a") as journal:
+            journal.write(f"{member} {event.aggregate_id} {event.total}\n")
 
     def publish(self, event):
         """Retry as an outbox would, because a restarted broker is not in the routes at once."""

@@ -90,9 +90,9 @@ def test_the_procedure_for_adding_queues_keeps_the_order_despite_a_backlog(
         time.sleep(2)
 
     with Group(cluster, pinned=False) as group:
-        shops = [an_application(group, "shop.db") for _ in range(2)]
+        shops = [an_application(group, "shop") for _ in range(2)]
         Base.metadata.create_all(shops[0].engine)
-        worker = an_application(group, "warehouse.db", group=group.name, durable=True)
+        worker = an_application(group, "warehouse", group=group.name)
 
         @worker.subscriber("record")
         def record(event: OrderPaid):

@@ -1,17 +1,16 @@
-"""A rolling deploy from Java's and librocketmq's consumers to the built-in one."""
+"""A rolling deploy from Java's consumer to the built-in one."""
 
 import pytest
 
 from tests.adapters.rocketmq.deployments.group import MARKS, Group, repeating, wait_for
 from tests.java_peer import orderly_member
 from tests.services.rocketmq_cluster import disposable_cluster
-from tests.support import child
 
 pytestmark = MARKS
 
-# The other clients rebalance every 20 s, and can leave their locks to expire.
+# The Java client rebalances every 20 s, and can leave its locks to expire.
 _TAKEOVER_SECONDS = 180
-_STEADY_ROUNDS = 125  # longer than their rebalancing interval
+_STEADY_ROUNDS = 125  # longer than its rebalancing interval
 
 
 @pytest.fixture
@@ -23,17 +22,7 @@ def group(tmp_path):
             yield group
 
 
-def _native_member(group):
-    return child.started(
-        "tests.adapters.rocketmq.deployments.programs.mixed_group:native_member",
-        group.topic,
-        group.name,
-        group.cluster.name_server.address,
-        str(group.journal_file),
-    )
-
-
-def test_three_clients_share_a_group_and_roll_on_to_builtin_members(group, record_property):
+def test_a_group_with_a_java_member_rolls_on_to_builtin_members(group, record_property):
     def wait_for_readers(step, *members):
         record_property(step, group.wait_for_readers(*members, seconds=_TAKEOVER_SECONDS))
 
@@ -45,12 +34,11 @@ def test_three_clients_share_a_group_and_roll_on_to_builtin_members(group, recor
     group.publish_rounds()
     with (
         orderly_member(name_server, group.topic, group.name, group.journal_file) as java,
-        _native_member(group) as native,
         repeating(group.publish_rounds),
     ):
-        wait_for_readers("java and native start", "java", "native")
+        wait_for_readers("java starts", "java")
         group.join("first")
-        wait_for_readers("first joins", "java", "native", "first")
+        wait_for_readers("first joins", "java", "first")
         first_round = group.rounds
         last_round = first_round + _STEADY_ROUNDS
         wait_for(lambda: group.rounds > last_round, "steady traffic", _TAKEOVER_SECONDS)
@@ -58,10 +46,7 @@ def test_three_clients_share_a_group_and_roll_on_to_builtin_members(group, recor
         assert sorted(aggregate for aggregate, _ in readers) == sorted(group.aggregates)
 
         group.join("second")
-        wait_for_readers("second joins", "java", "native", "first", "second")
-        native.tell("stop")
-        assert native.end() == 0
-        wait_for_readers("native leaves", "java", "first", "second")
+        wait_for_readers("second joins", "java", "first", "second")
         java.communicate(timeout=60)
         wait_for_readers("java leaves", "first", "second")
 

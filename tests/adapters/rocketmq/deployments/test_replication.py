@@ -19,7 +19,7 @@ _FAULTY_RELEASE = "5.3.3"
 
 
 def _manager(cluster):
-    return an_event_manager("events", name_server=cluster.name_server.address, sender="builtin")
+    return an_event_manager("events", name_server=cluster.name_server.address)
 
 
 def _configure(broker, setting):

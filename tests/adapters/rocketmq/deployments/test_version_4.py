@@ -52,17 +52,17 @@ def receivers(monkeypatch):
     return sources
 
 
-def an_application(group, database, /, **options):
+def an_application(group, name, /, **options):
     cluster = group.cluster
-    url = f"sqlite:///{cluster.folder / database}?timeout=30"
+    url = f"sqlite:///{cluster.folder / name}.db?timeout=30"
     metadata = sa.MetaData()
-    application = Application(
+    application = Application.service(
+        name,
         sa.create_engine(url, poolclass=sa.NullPool),
         metadata=metadata,
         events=[OrderPaid],
         broker=f"rocketmq://{cluster.name_server.address}",
         topic=group.topic,
-        settings={"rocketmq.sender": "builtin"},
         **options,
     )
     metadata.create_all(application.engine)
@@ -70,7 +70,7 @@ def an_application(group, database, /, **options):
 
 
 def _worker(group):
-    worker = an_application(group, "warehouse.db", group=group.name, durable=True)
+    worker = an_application(group, "warehouse", group=group.name)
     worker.subscriber("journal", event_type=OrderPaid)(lambda event: group.record("any", event))
     return worker
 
@@ -78,7 +78,7 @@ def _worker(group):
 def test_durable_subscribers_survive_handovers_and_broker_restarts(
     group, receivers, record_property
 ):
-    shop = an_application(group, "shop.db")
+    shop = an_application(group, "shop")
     Base.metadata.create_all(shop.engine)
     broker = group.cluster.brokers["broker-a"]
 

@@ -61,13 +61,15 @@ def load_twice():
     assert load_native_library() is first
     assert load_native_library(Path("/another.so")) is first
     assert ctypes.util.find_library is original
-    print(first.version is not None)
+    print(Path(first.path).is_file())
 
 
 def write_logs():
     from pragmatic_ddd_rocketmq.client import load_native_library
 
-    library = load_native_library(a_config().library_path, Path(os.environ["FOLDER"]))
+    library = load_native_library(
+        a_config(sender="native").library_path, Path(os.environ["FOLDER"])
+    )
     from pragmatic_ddd_rocketmq.producer import NativeProducer
 
     producer = NativeProducer(

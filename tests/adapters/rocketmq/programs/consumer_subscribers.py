@@ -6,9 +6,9 @@ import threading
 import time
 from datetime import timedelta
 
-from pragmatic_ddd_rocketmq import leave_process, messages
+from pragmatic_ddd_rocketmq import leave_process
 from tests.support.shops.events import OrderPaid
-from tests.support.shops.rocketmq import a_library, an_event_manager, unique, warm_up
+from tests.support.shops.rocketmq import an_event_manager, unique, warm_up
 
 logging.basicConfig(level=logging.INFO, stream=sys.stdout, format="%(levelname)s %(message)s")
 lock = threading.Lock()
@@ -19,18 +19,17 @@ def say(*words):
         print(*words, flush=True)
 
 
-def _a_consumer(topic, *, group=None, consumer="native", **settings):
+def _a_consumer(topic, *, group=None, **settings):
     group = group or unique("warehouse")
-    return an_event_manager(topic, consumer=consumer, consumer_group=group, **settings)
+    return an_event_manager(topic, consumer_group=group, **settings)
 
 
-def _consume(events, after_shutdown=lambda: None):
+def _consume(events):
     events.start()
     warm_up(events)
     say("started")
     sys.stdin.readline()
     events.shutdown()
-    after_shutdown()
     say("shut down")
     leave_process(0)
 
@@ -45,30 +44,13 @@ def show_events(topic):
     _consume(events)
 
 
-def fail_always(topic, group, client):
-    events = _a_consumer(topic, group=group, consumer=client, max_reconsume_times=0)
+def fail_always(topic, group, sender):
+    events = _a_consumer(topic, group=group, sender=sender, max_reconsume_times=0)
 
     def fail(event):
         raise ValueError("out of stock: Größe\n😀")
 
     events.register_subscriber("stock", OrderPaid, fail)
-    _consume(events)
-
-
-def fail_first_call(topic, group, backoff):
-    events = _a_consumer(
-        topic, group=group, max_reconsume_times=1, reconsume_backoff_base=timedelta(seconds=backoff)
-    )
-
-    calls = []
-
-    def fail_once(event):
-        calls.append(time.monotonic())
-        if len(calls) == 1:
-            raise ValueError("not yet")
-        say("handled", event.total, calls[1] - calls[0] >= backoff, events.check_health().detail)
-
-    events.register_subscriber("stock", OrderPaid, fail_once)
     _consume(events)
 
 
@@ -83,31 +65,7 @@ def hang(topic):
     _consume(events)
 
 
-def restart_the_group(topic):
-    events = _a_consumer(topic)
-
-    events.register_subscriber("show", OrderPaid, say)
-    again = an_event_manager(topic, consumer="native", consumer_group=events.config.consumer_group)
-    again.register_subscriber("show", OrderPaid, say)
-
-    def start_again():
-        if a_library().can_shut_down_consumers:
-            say("not needed")
-            return
-        try:
-            again.start()
-        except Exception as error:  # noqa: BLE001  # the test checks the output
-            say(type(error).__name__, error)
-
-    _consume(events, after_shutdown=start_again)
-
-
-def show_totals(topic, group, client):
-    events = _a_consumer(topic, group=group, consumer=client)
+def show_totals(topic, group, sender):
+    events = _a_consumer(topic, group=group, sender=sender)
     events.register_subscriber("show", OrderPaid, lambda event: say("paid", event.total))
     _consume(events)
-
-
-def show_totals_without_the_cpp_accessor(topic, group):
-    messages._GET_BODY = "missing"
-    show_totals(topic, group, "native")

@@ -50,8 +50,8 @@ def _a_running_producer():
 
 
 def _a_running_consumer(topic=topic, handler=print):
-    """The default topic is new to the client, which will not see it for 30 s."""
-    event_manager = an_event_manager(topic, consumer="native", consumer_group=unique("ends"))
+    """Return the built-in consumer together with the native sender."""
+    event_manager = an_event_manager(topic, sender="native", consumer_group=unique("ends"))
     _kept.append(event_manager)
     event_manager.register_subscriber("mail", OrderPaid, handler)
     event_manager.start()
@@ -120,7 +120,7 @@ def exit_in_a_forked_child(ending):
 
 def use_the_client_in_a_forked_child():
     producer = _a_running_producer()
-    manager = an_event_manager(topic)
+    manager = an_event_manager(topic, sender="native")
     manager.start()
     warm_up(manager)
     manager.publish(OrderPaid(aggregate_id="order-1"))
@@ -144,7 +144,7 @@ def use_the_client_in_a_forked_child():
         attempt(manager.publish, OrderPaid(aggregate_id="order-1"))
         attempt(manager.publish_stored, a_stored_event())
         attempt(manager.start)
-        attempt(an_event_manager(topic).start)
+        attempt(an_event_manager(topic, sender="native").start)
         print("closed", producer.close(within=timedelta(seconds=5)))
         manager.shutdown()
         sys.exit(6)

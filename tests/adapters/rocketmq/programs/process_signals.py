@@ -22,7 +22,9 @@ from tests.support.shops.rocketmq import (
 def shut_down_during_a_slow_start():
     with socket.create_server(("127.0.0.1", 0)) as silent:
         address = f"127.0.0.1:{silent.getsockname()[1]}"
-        manager = an_event_manager("events", name_server=address, check_at_start=True)
+        manager = an_event_manager(
+            "events", sender="native", name_server=address, check_at_start=True
+        )
         signal.signal(signal.SIGALRM, lambda *_: manager.shutdown())
         signal.setitimer(signal.ITIMER_REAL, 0.3)
         try:
@@ -32,7 +34,7 @@ def shut_down_during_a_slow_start():
 
 
 def shut_down_after_connecting():
-    manager = an_event_manager("events")
+    manager = an_event_manager("events", sender="native")
     start = NativeProducer.start
 
     def interrupted(producer):
@@ -49,7 +51,7 @@ def shut_down_after_connecting():
 
 def shut_down_during_publish():
     for number in range(60):
-        manager = an_event_manager("signals")
+        manager = an_event_manager("signals", sender="native")
         signal.signal(signal.SIGALRM, lambda *_, manager=manager: manager.shutdown())
         manager.start()
         signal.setitimer(signal.ITIMER_REAL, 0.002 + number * 0.0001)

@@ -54,7 +54,7 @@ def count_threads():
 
 def start_without_a_log_folder():
     producer = NativeProducer(
-        library=load_native_library(a_config().library_path),
+        library=load_native_library(a_config(sender="native").library_path),
         name_servers=name_servers(),
         group="shop",
         send_timeout=timedelta(seconds=3),

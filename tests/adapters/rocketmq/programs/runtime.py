@@ -11,11 +11,11 @@ from tests.support.shops.rocketmq import an_event_manager, unique, warm_up
 
 def use_two_log_folders(folder):
     for name in ("first", "second"):
-        with an_event_manager("events", log_folder=str(folder / name)):
+        with an_event_manager("events", sender="native", log_folder=str(folder / name)):
             pass
 
 
-def exit_during_a_handler(topic, client):
+def exit_during_a_handler(topic, sender):
     running = threading.Event()
 
     def handle(event):
@@ -23,7 +23,7 @@ def exit_during_a_handler(topic, client):
         time.sleep(8)
 
     events = an_event_manager(
-        topic, consumer=client, consumer_group=unique("warehouse"), shutdown_timeout=timedelta()
+        topic, sender=sender, consumer_group=unique("warehouse"), shutdown_timeout=timedelta()
     )
     events.register_subscriber("slow", OrderPaid, handle)
     events.start()

@@ -12,16 +12,14 @@ from tests.support.shops.events import OrderPaid
 from tests.support.shops.rocketmq import an_event_manager, unique, warm_up
 
 
-def publish_and_consume(topic, client):
+def publish_and_consume(topic, sender):
     seen = set()
 
     def handle(event):
         time.sleep(0.001)
         seen.add(event.aggregate_id)
 
-    events = an_event_manager(
-        topic, sender=client, consumer=client, consumer_group=unique("warehouse")
-    )
+    events = an_event_manager(topic, sender=sender, consumer_group=unique("warehouse"))
     events.register_subscriber("note", OrderPaid, handle)
     with events:
         warm_up(events)

@@ -6,18 +6,14 @@ import sys
 sys.modules["rocketmq"] = None
 
 import json
-import logging
 import os
 from datetime import timedelta
 
 from pragmatic_ddd_rocketmq import NativeLibraryError
-from tests.support.shops.events import OrderPaid
 from tests.support.shops.rocketmq import a_stored_event, an_event_manager
 
 
 def publish_and_redrive(group, topic):
-    logging.basicConfig(level=logging.INFO)
-
     def manager(**changes):
         timeout = timedelta(seconds=30)
         usual = {"library": None, "consumer_group": group, "send_msg_timeout": timeout}
@@ -47,7 +43,5 @@ def publish_and_redrive(group, topic):
         publish(events, "after")
     letters = manager().dead_letter_queue()
     assert letters.redrive([letter.id for letter in letters.read()], lambda _: None) == 1
-    consumer = manager(consumer="native")
-    consumer.register_subscriber("show", OrderPaid, print)
-    failing = [consumer, manager(sender="native"), manager(library="missing.so")]
+    failing = [manager(sender="native"), manager(sender="native", library="missing.so")]
     print(json.dumps(list(map(error_of, failing))))

@@ -63,7 +63,6 @@ class Group(ExitStack):
             settings["name_server"] = f"{host}:{port}"
         member = an_event_manager(
             topic or self.topic,
-            sender="builtin",
             consumer_group=self.name,
             send_msg_timeout=dt.timedelta(seconds=10),
             **settings,

@@ -6,7 +6,7 @@ from tests.support.shops.rocketmq import a_stored_event, an_event_manager, warm_
 
 
 def publish(topic, prefix, numbers, aggregates, padding, event_type):  # noqa: PLR0917  # a program has no keywords
-    with an_event_manager(topic) as events:
+    with an_event_manager(topic, sender="native") as events:
         warm_up(events)
         for number in numbers:
             for index, aggregate in enumerate(aggregates):

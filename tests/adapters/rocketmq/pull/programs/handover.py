@@ -12,7 +12,7 @@ from tests.support.shops.rocketmq import an_event_manager, unique
 
 def _start(topic, group):
     handled = threading.Event()
-    events = an_event_manager(topic, sender="builtin", consumer_group=group)
+    events = an_event_manager(topic, consumer_group=group)
     events.register_subscriber("record", OrderPaid, lambda _: handled.set())
     events.start()
     handled.wait()
