@@ -25,9 +25,9 @@ HANDLES_EVENTS = "pragmatic_ddd.handles_events"
 
 Location = tuple[str, int | None, object]  # the host, the port and the database
 
-# Location and strictness of each engine with an outbox. Its dialect stands for the engine, because
-# the copies made by Engine.execution_options() share it.
-outboxes: "WeakKeyDictionary[sa.Dialect, tuple[Location, bool]]" = WeakKeyDictionary()
+# The location of each engine with an outbox. Its dialect stands for the engine, because the
+# copies made by Engine.execution_options() share it.
+outboxes: "WeakKeyDictionary[sa.Dialect, Location]" = WeakKeyDictionary()
 
 StateT = TypeVar("StateT")
 _Find = Callable[[Session], StateT | None]
@@ -63,11 +63,6 @@ def on_flush(find: _Find[StateT], callback: Callable[[StateT], None]) -> None:
             callback(state)
 
     add_listener(Session, "after_flush", listener)
-
-
-def before_commit(find: _Find[StateT], callback: _Callback[StateT]) -> None:
-    """Report that a commit is starting, unless a savepoint is still open."""
-    add_listener(Session, "before_commit", _outside_savepoints(find, callback))
 
 
 def on_commit(find: _Find[StateT], callback: _Callback[StateT], *, first: bool = False) -> None:

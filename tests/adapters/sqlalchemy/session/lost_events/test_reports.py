@@ -1,11 +1,10 @@
-"""A commit that leaves out events logs a warning, or raises if the outbox is strict."""
+"""A commit that would leave out events is rejected. If it has already happened, it is logged."""
 
 import asyncio
 import contextlib
 import gc
 import weakref
 
-import attrs
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
@@ -18,6 +17,11 @@ from tests.support.sqlalchemy.shop import shop_on
 
 __all__ = ["any_shop", "shop"]
 
+_OPT_OUT = (
+    "SqlAlchemyOutbox.attach(). If the application publishes these events itself, create the "
+    "session with info={'pragmatic_ddd.handles_events': True}"
+)
+
 
 def warnings_in(caplog):
     return [
@@ -28,21 +32,15 @@ def warnings_in(caplog):
 
 
 @contextlib.contextmanager
-def reported(shop, caplog, *, strict, remedy="attach()"):
-    attrs.evolve(shop.outbox, strict=strict)
+def rejected(shop, *, remedy=_OPT_OUT):
     before = shop.orders()
-    if strict:
-        with pytest.raises(UnitOfWorkError) as raised:
-            yield
-        message = str(raised.value)
-        with shop.engine.begin():  # the connection's next user commits nothing either
-            pass
-        assert shop.orders() == before
-    else:
+    with pytest.raises(UnitOfWorkError) as raised:
         yield
-        (message,) = warnings_in(caplog)
-    assert "test.order 'o" in message
-    assert remedy in message
+    with shop.engine.begin():  # the connection's next user commits nothing either
+        pass
+    assert shop.orders() == before
+    assert "test.order 'o" in str(raised.value)
+    assert remedy in str(raised.value)
 
 
 def insert(session):
@@ -99,7 +97,6 @@ def commit_as_sql(session):
     session.execute(sa.text("/* traced */ commit"))
 
 
-@pytest.mark.parametrize("strict", [False, True])
 @pytest.mark.parametrize(
     "route",
     [
@@ -116,18 +113,17 @@ def commit_as_sql(session):
         commit_as_sql,
     ],
 )
-def test_a_session_without_an_outbox_is_reported(shop, caplog, route, strict):
+def test_a_session_without_an_outbox_is_rejected(shop, route):
     shop.place("o1")
-    with reported(shop, caplog, strict=strict), Session(shop.engine) as session:
+    with rejected(shop), Session(shop.engine) as session:
         route(session)
         session.commit()
 
 
-@pytest.mark.parametrize("strict", [False, True])
 @pytest.mark.parametrize("ending", [Session.flush, Session.commit])
-def test_a_connection_that_commits_for_such_a_session_is_reported(any_shop, caplog, ending, strict):
+def test_a_connection_that_commits_for_such_a_session_is_rejected(any_shop, ending):
     with (
-        reported(any_shop, caplog, strict=strict),
+        rejected(any_shop),
         any_shop.engine.begin() as connection,
         Session(connection) as session,
     ):
@@ -135,8 +131,7 @@ def test_a_connection_that_commits_for_such_a_session_is_reported(any_shop, capl
         ending(session)
 
 
-@pytest.mark.parametrize("strict", [False, True])
-def test_an_async_session_on_another_engine_is_reported(shop, caplog, strict):
+def test_an_async_session_on_another_engine_is_rejected(shop):
     async def save():
         engine = create_async_engine(
             shop.engine.url.set(drivername="sqlite+aiosqlite"), poolclass=sa.NullPool
@@ -144,44 +139,50 @@ def test_an_async_session_on_another_engine_is_reported(shop, caplog, strict):
         async with AsyncSession(engine) as session, session.begin():
             insert(session)
 
-    with reported(shop, caplog, strict=strict):
+    with rejected(shop):
         asyncio.run(save())
 
 
-def test_an_aggregate_loaded_by_an_attached_session_is_reported(shop, caplog):
+def test_an_aggregate_loaded_by_an_attached_session_is_rejected(shop):
     shop.place("o1")
     with shop.sessions() as session:
         order = session.get_one(Order, "o1")
-    with reported(shop, caplog, strict=False), Session(shop.engine) as session, session.begin():
+    with rejected(shop), Session(shop.engine) as session, session.begin():
         session.add(order)
         order.pay()
 
 
 @pytest.mark.service("postgresql")
 def test_a_flush_in_autocommit_is_reported(caplog):
-    with shop_on("postgresql") as shop, reported(shop, caplog, strict=False):
+    with shop_on("postgresql") as shop:
         engine = shop.engine.execution_options(isolation_level="AUTOCOMMIT")
         with Session(engine) as session:
             insert(session)
             session.flush()
             session.rollback()
 
+        assert "o2" in shop.orders()
 
-@pytest.mark.parametrize("strict", [False, True])
-def test_commit_as_sql_in_an_attached_session_is_reported(any_shop, caplog, strict):
+    (message,) = warnings_in(caplog)
+    assert "test.order 'o2'" in message
+    assert "AUTOCOMMIT" in message
+    assert _OPT_OUT in message
+
+
+def test_commit_as_sql_in_an_attached_session_is_rejected(any_shop):
     any_shop.place("o1")
     with (
-        reported(any_shop, caplog, strict=strict, remedy="Session.commit()"),
+        rejected(any_shop, remedy="Session.commit()"),
         any_shop.sessions() as session,
     ):
         commit_as_sql(session)
 
 
 @pytest.mark.service("mariadb")
-def test_an_implicit_commit_on_mysql_is_reported(caplog):
+def test_an_implicit_commit_on_mysql_is_rejected():
     with (
         shop_on("mariadb") as shop,
-        reported(shop, caplog, strict=False, remedy="DDL"),
+        rejected(shop, remedy="DDL"),
         shop.sessions() as session,
     ):
         insert(session)
@@ -189,7 +190,6 @@ def test_an_implicit_commit_on_mysql_is_reported(caplog):
         session.execute(sa.text("CREATE TEMPORARY TABLE scratch (id int)"))
         assert shop.orders() == {}
         session.execute(sa.text(f"DROP TABLE IF EXISTS {PREFIX}_missing"))
-        assert "o2" in shop.orders()
 
 
 def drain_after_flush(session):
@@ -240,7 +240,6 @@ def close_a_session_with_its_own_savepoint(session):
         inner.flush()
 
 
-@pytest.mark.parametrize("strict", [False, True])
 @pytest.mark.parametrize(
     "route",
     [
@@ -254,8 +253,7 @@ def close_a_session_with_its_own_savepoint(session):
         close_a_session_with_its_own_savepoint,
     ],
 )
-def test_a_commit_that_loses_nothing_is_not_reported(shop, caplog, route, strict):
-    attrs.evolve(shop.outbox, strict=strict)
+def test_a_commit_that_loses_nothing_is_not_reported(shop, caplog, route):
     shop.place("o1")
     with Session(shop.engine) as session:
         route(session)
@@ -278,17 +276,29 @@ def test_an_aggregate_moved_to_an_attached_session_is_not_reported(shop, caplog)
     assert len(shop.rows()) == 1
 
 
-def test_events_drained_by_an_after_commit_listener_are_not_reported(shop, caplog):
-    order = Order.place("o1")
-    with Session(shop.engine) as session, session.begin():
-        sa.event.listen(session, "after_commit", lambda _: order.triggered_events.drain())
-        session.add(order)
+def test_a_session_that_drains_its_events_after_the_commit_must_say_so(shop, caplog):
+    drained = []
 
+    def place(**options):
+        order = Order.place("o1")
+        with Session(shop.engine, **options) as session, session.begin():
+            sa.event.listen(
+                session, "after_commit", lambda _: drained.extend(order.triggered_events.drain())
+            )
+            session.add(order)
+
+    with rejected(shop):
+        place()
+    assert drained == []
+
+    place(info={"pragmatic_ddd.handles_events": True})
+
+    assert "o1" in shop.orders()
+    assert len(drained) == 1
     assert warnings_in(caplog) == []
 
 
 def test_a_database_without_an_outbox_is_not_affected(shop, caplog):
-    attrs.evolve(shop.outbox, strict=True)
     engine = sa.create_engine("sqlite://")
     metadata.create_all(engine)
     with Session(engine) as session, session.begin():
@@ -312,10 +322,10 @@ def test_an_abandoned_session_releases_its_connection(shop):
 
 
 @pytest.mark.service("mariadb")
-def test_a_strict_outbox_rejects_a_two_phase_commit(caplog):
+def test_a_two_phase_commit_of_a_connection_is_rejected():
     with (
         shop_on("mariadb") as shop,
-        reported(shop, caplog, strict=True),
+        rejected(shop),
         shop.engine.connect() as connection,
         connection.begin_twophase(),
         Session(connection) as session,
@@ -325,10 +335,10 @@ def test_a_strict_outbox_rejects_a_two_phase_commit(caplog):
 
 
 @pytest.mark.service("mariadb")
-def test_a_two_phase_session_is_reported(caplog):
+def test_a_two_phase_session_is_rejected():
     with (
         shop_on("mariadb") as shop,
-        reported(shop, caplog, strict=False),
+        rejected(shop),
         Session(shop.engine, twophase=True) as session,
     ):
         insert(session)

@@ -10,6 +10,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from pragmatic_ddd.application.outbox.unit_of_work import OutboxUnitOfWork
+from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, create_sqlite_engine, outbox_message
 from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
 from tests.support.databases import EVERY_DATABASE, own_database
@@ -147,9 +148,10 @@ def test_events_that_the_program_takes_after_the_commit_are_not_reported(other, 
 def test_an_engine_of_an_outbox_is_left_to_the_other_check(shop, other, caplog):
     with statements_of(other) as statements:
         second_shop = Shop(other)
-        place(other)
+        with pytest.raises(UnitOfWorkError, match="would not store the events"):
+            place(other)
 
-    assert codes_after_collection(caplog) == ["events-not-stored"]
+    assert codes_after_collection(caplog) == []
     assert (count_look_ups(statements), second_shop.rows()) == (0, [])
 
 
