@@ -3,9 +3,9 @@
 - An age is 0 if nothing waits.
 - The label ``path`` is ``eager``, ``relay``, or ``direct`` for a send without the outbox.
 - If a process or a Prometheus job has several outboxes, name each, as in
-  ``PrometheusMetrics(outbox="orders")``. A subscriber's gauges without that label show the highest
-  value among the running outboxes of a process. In multiprocess mode, that is the process that has
-  measured last.
+  ``PrometheusMetrics(outbox="orders")``. If outboxes share a name, a subscriber's gauges show the
+  highest value among those that run in a process. In multiprocess mode, that is the process that
+  has measured last.
 - Combine gauges with ``max``, not ``sum``. Each relay measures the whole outbox every 30 s, and
   each durable consumer its group, sagas and timers every 10 s. Both do so less often if that is
   slow. All roles report timers. Gauges freeze in a database outage and vanish with their processes,

@@ -170,50 +170,42 @@ tests:
   - name: a durable dead letter alerts until it is resolved, and two processes do not double it
     interval: 1m
     input_series:
-      - series: pragmatic_ddd_subscriber_backlog{job="shop", instance="a", group="store", subscriber="ship", state="failed"}
+      - series: pragmatic_ddd_subscriber_backlog{job="shop", instance="a", outbox="default", group="store", subscriber="ship", state="failed"}
         values: 0 2x29 0
-      - series: pragmatic_ddd_subscriber_backlog{job="shop", instance="b", group="store", subscriber="ship", state="failed"}
+      - series: pragmatic_ddd_subscriber_backlog{job="shop", instance="b", outbox="default", group="store", subscriber="ship", state="failed"}
         values: 0 2x29 0
-      - series: pragmatic_ddd_subscriber_backlog{job="shop", instance="a", group="store", subscriber="ship", state="retrying"}
+      - series: pragmatic_ddd_subscriber_backlog{job="shop", instance="a", outbox="default", group="store", subscriber="ship", state="retrying"}
         values: 9x31
     alert_rule_test:
       - {alertname: SubscriberDeadLetters, eval_time: 0m}
       - alertname: SubscriberDeadLetters
         eval_time: 1m
         exp_alerts:
-          - exp_labels: {job: shop, group: store, subscriber: ship, severity: critical}
+          - exp_labels: {job: shop, outbox: default, group: store, subscriber: ship, severity: critical}
             exp_annotations:
-              summary: 2 dead letter(s) of subscriber ship of shop need a replay or skip
+              summary: 2 dead letter(s) of subscriber ship of shop (outbox default) need a replay or skip
               runbook_url: docs/how-to/runbook.md#subscriber-dead-letters
       - {alertname: SubscriberDeadLetters, eval_time: 31m}
 
   - name: each subscriber alert fires once, and names the one of two shards that has the problem
     interval: 1m
     input_series:
-      - series: pragmatic_ddd_outbox_subscriber_backlog{job="shop", instance="a", outbox="eu", group="store", subscriber="ship", state="failed"}
+      - series: pragmatic_ddd_subscriber_backlog{job="shop", instance="a", outbox="eu", group="store", subscriber="ship", state="failed"}
         values: 2x6
-      - series: pragmatic_ddd_outbox_subscriber_backlog{job="shop", instance="a", outbox="us", group="store", subscriber="ship", state="failed"}
+      - series: pragmatic_ddd_subscriber_backlog{job="shop", instance="a", outbox="us", group="store", subscriber="ship", state="failed"}
         values: 0x6
-      - series: pragmatic_ddd_subscriber_backlog{job="shop", instance="a", group="store", subscriber="ship", state="failed"}
-        values: 2x6
-      - series: pragmatic_ddd_outbox_subscriber_consecutive_failures{job="shop", instance="a", outbox="eu", group="store", subscriber="ship"}
+      - series: pragmatic_ddd_subscriber_consecutive_failures{job="shop", instance="a", outbox="eu", group="store", subscriber="ship"}
         values: 20x6
-      - series: pragmatic_ddd_outbox_subscriber_consecutive_failures{job="shop", instance="a", outbox="us", group="store", subscriber="ship"}
+      - series: pragmatic_ddd_subscriber_consecutive_failures{job="shop", instance="a", outbox="us", group="store", subscriber="ship"}
         values: 0x6
-      - series: pragmatic_ddd_subscriber_consecutive_failures{job="shop", instance="a", group="store", subscriber="ship"}
-        values: 20x6
-      - series: pragmatic_ddd_outbox_subscriber_oldest_pending_age_seconds{job="shop", instance="a", outbox="eu", group="store", subscriber="ship"}
+      - series: pragmatic_ddd_subscriber_oldest_pending_age_seconds{job="shop", instance="a", outbox="eu", group="store", subscriber="ship"}
         values: 360x6
-      - series: pragmatic_ddd_outbox_subscriber_oldest_pending_age_seconds{job="shop", instance="a", outbox="us", group="store", subscriber="ship"}
+      - series: pragmatic_ddd_subscriber_oldest_pending_age_seconds{job="shop", instance="a", outbox="us", group="store", subscriber="ship"}
         values: 0x6
-      - series: pragmatic_ddd_subscriber_oldest_pending_age_seconds{job="shop", instance="a", group="store", subscriber="ship"}
-        values: 360x6
-      - series: pragmatic_ddd_outbox_subscriber_paused{job="shop", instance="a", outbox="eu", group="store", subscriber="ship"}
+      - series: pragmatic_ddd_subscriber_paused{job="shop", instance="a", outbox="eu", group="store", subscriber="ship"}
         values: 1x6
-      - series: pragmatic_ddd_outbox_subscriber_paused{job="shop", instance="a", outbox="us", group="store", subscriber="ship"}
+      - series: pragmatic_ddd_subscriber_paused{job="shop", instance="a", outbox="us", group="store", subscriber="ship"}
         values: 0x6
-      - series: pragmatic_ddd_subscriber_paused{job="shop", instance="a", group="store", subscriber="ship"}
-        values: 1x6
     alert_rule_test:
       - alertname: SubscriberDeadLetters
         eval_time: 6m
@@ -247,58 +239,58 @@ tests:
   - name: one subscriber fails until it is fixed, one recovers soon, and one stays below the threshold
     interval: 1m
     input_series:
-      - series: pragmatic_ddd_subscriber_consecutive_failures{job="shop", instance="a", group="store", subscriber="prices"}
+      - series: pragmatic_ddd_subscriber_consecutive_failures{job="shop", instance="a", outbox="default", group="store", subscriber="prices"}
         values: 0 10+2x6 0
-      - series: pragmatic_ddd_subscriber_consecutive_failures{job="shop", instance="b", group="store", subscriber="prices"}
+      - series: pragmatic_ddd_subscriber_consecutive_failures{job="shop", instance="b", outbox="default", group="store", subscriber="prices"}
         values: 0 10+2x6 0
-      - series: pragmatic_ddd_subscriber_consecutive_failures{job="shop", instance="a", group="store", subscriber="stock"}
+      - series: pragmatic_ddd_subscriber_consecutive_failures{job="shop", instance="a", outbox="default", group="store", subscriber="stock"}
         values: 0 30 60 0x5
-      - series: pragmatic_ddd_subscriber_consecutive_failures{job="shop", instance="a", group="store", subscriber="mail"}
+      - series: pragmatic_ddd_subscriber_consecutive_failures{job="shop", instance="a", outbox="default", group="store", subscriber="mail"}
         values: 9x8
     alert_rule_test:
       - {alertname: SubscriberKeepsFailing, eval_time: 5m}
       - alertname: SubscriberKeepsFailing
         eval_time: 6m
         exp_alerts:
-          - exp_labels: {job: shop, group: store, subscriber: prices, severity: critical}
+          - exp_labels: {job: shop, outbox: default, group: store, subscriber: prices, severity: critical}
             exp_annotations:
-              summary: Subscriber prices of shop has failed 20 times in a row
+              summary: Subscriber prices of shop (outbox default) has failed 20 times in a row
               runbook_url: docs/how-to/runbook.md#failing-subscriber
       - {alertname: SubscriberKeepsFailing, eval_time: 8m}
 
   - name: the oldest delivery passes five minutes, and then its subscriber is removed
     interval: 1m
     input_series:
-      - series: pragmatic_ddd_subscriber_oldest_pending_age_seconds{job="shop", instance="a", group="store", subscriber="ship"}
+      - series: pragmatic_ddd_subscriber_oldest_pending_age_seconds{job="shop", instance="a", outbox="default", group="store", subscriber="ship"}
         values: 0+60x7 stale
-      - series: pragmatic_ddd_subscriber_oldest_pending_age_seconds{job="shop", instance="b", group="store", subscriber="ship"}
+      - series: pragmatic_ddd_subscriber_oldest_pending_age_seconds{job="shop", instance="b", outbox="default", group="store", subscriber="ship"}
         values: 0+60x7 stale
     alert_rule_test:
       - {alertname: SubscriberBacklogOld, eval_time: 5m}
       - alertname: SubscriberBacklogOld
         eval_time: 6m
         exp_alerts:
-          - exp_labels: {job: shop, group: store, subscriber: ship, severity: warning}
+          - exp_labels: {job: shop, outbox: default, group: store, subscriber: ship, severity: warning}
             exp_annotations:
-              summary: An event has waited 6m 0s for subscriber ship of shop
+              summary: An event has waited 6m 0s for subscriber ship of shop (outbox default)
               runbook_url: docs/how-to/runbook.md#subscriber-backlog
       - {alertname: SubscriberBacklogOld, eval_time: 8m}
 
   - name: one subscriber stays paused, and another pauses briefly
     interval: 1m
     input_series:
-      - series: pragmatic_ddd_subscriber_paused{job="shop", instance="a", group="store", subscriber="ship"}
+      - series: pragmatic_ddd_subscriber_paused{job="shop", instance="a", outbox="default", group="store", subscriber="ship"}
         values: 0 1x6 0
-      - series: pragmatic_ddd_subscriber_paused{job="shop", instance="a", group="store", subscriber="mail"}
+      - series: pragmatic_ddd_subscriber_paused{job="shop", instance="a", outbox="default", group="store", subscriber="mail"}
         values: 0 1 1 0 1x3 0
     alert_rule_test:
       - {alertname: SubscriberPaused, eval_time: 5m}
       - alertname: SubscriberPaused
         eval_time: 6m
         exp_alerts:
-          - exp_labels: {job: shop, group: store, subscriber: ship, severity: warning}
+          - exp_labels: {job: shop, outbox: default, group: store, subscriber: ship, severity: warning}
             exp_annotations:
-              summary: Subscriber ship of shop is paused
+              summary: Subscriber ship of shop (outbox default) is paused
               runbook_url: docs/how-to/runbook.md#paused-subscriber
       - {alertname: SubscriberPaused, eval_time: 8m}
 

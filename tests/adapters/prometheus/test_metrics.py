@@ -11,14 +11,15 @@ from prometheus_client import CollectorRegistry
 from prometheus_client.parser import text_string_to_metric_families
 
 from pragmatic_ddd.application.metrics import NoMetrics, report_discarded, report_skipped
-from pragmatic_ddd.application.outbox import OutboxRelay
+from pragmatic_ddd.application.outbox import OutboxRelay, OutboxRelayConfig
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports import Backlog, Delivered, FailedTry, PublishPath
 from pragmatic_ddd.ports.deliveries import SubscriberBacklog
 from pragmatic_ddd.ports.timers import IgnoreReason, SagaBacklog, TimerBacklog, TimerKind
+from pragmatic_ddd_local import InMemoryEventManager
 from pragmatic_ddd_prometheus import PrometheusMetrics
 from pragmatic_ddd_sqlalchemy import outbox_message
-from tests.adapters.app.shop import FAST_RETRIES, Order, Paid, an_app, database, plain_app
+from tests.adapters.app.shop import Order, Paid, an_app, database
 from tests.support.costs.publisher import NoPublisher
 from tests.support.databases import EVERY_DATABASE, OutboxDatabase
 from tests.support.outbox_builders import a_claim
@@ -27,6 +28,7 @@ from tests.support.waiting import eventually
 
 _PROGRAMS = "tests.adapters.prometheus.programs.metrics"
 
+_SOON = dt.timedelta(milliseconds=10)
 _MINUTE = dt.timedelta(minutes=1)
 
 
@@ -125,15 +127,18 @@ def test_a_process_without_a_relay_reports_no_gauges(metrics):
 
 def test_an_outbox_dead_letter_is_not_counted_as_a_consumer_dead_letter(tmp_path, metrics):
     with database("sqlite", tmp_path) as engine:
-        app = plain_app(engine, metrics=metrics, settings=FAST_RETRIES | {"outbox.max-attempts": 2})
+        app = an_app(engine, roles=[])
+        with app.session() as session, session.begin():
+            session.add(Order(id=1).pay(1))
 
-        @app.subscriber("warehouse")
         def pack(paid: Paid):
             raise LookupError("no shelf")
 
-        with app:
-            with app.session() as session, session.begin():
-                session.add(Order(id=1).pay(1))
+        events = InMemoryEventManager(app.outbox.encoding.serializer, metrics=metrics)
+        events.register_subscriber("warehouse", Paid, pack)
+        config = OutboxRelayConfig(max_attempts=2, backoff_base=_SOON, poll_interval=_SOON)
+        relay = OutboxRelay(store=app.store, publisher=events, config=config, metrics=metrics)
+        with contextlib.closing(app.store), events, relay:
             eventually(lambda: total(metrics, "outbox_dead_letters_total"))
 
     assert total(metrics, "sends_total", result="failure") == 2
@@ -224,11 +229,10 @@ def test_a_healthy_shard_does_not_hide_the_dead_letters_of_another(metrics):
     report_shard(metrics.registry, "us", mail=0)
 
     value = metrics.registry.get_sample_value
-    labels = {"group": "shop", "subscriber": "mail"}
+    labels = {"outbox": "eu", "group": "shop", "subscriber": "mail"}
     assert value("pragmatic_ddd_subscriber_backlog", labels | {"state": "failed"}) == 2
     assert value("pragmatic_ddd_subscriber_paused", labels) == 1
-    assert total(metrics, "outbox_subscriber_backlog", outbox="eu", state="failed") == 2
-    assert value("pragmatic_ddd_outbox_subscriber_paused", labels | {"outbox": "us"}) == 0
+    assert value("pragmatic_ddd_subscriber_paused", labels | {"outbox": "us"}) == 0
 
     report_shard(metrics.registry, "eu", mail=0)
 
@@ -243,7 +247,6 @@ def test_a_direct_call_replaces_the_measurement_of_another_thread(metrics):
 
     text = metrics.exposition()[0].decode()
     assert samples(text, "subscriber_backlog", state="failed") == [0]
-    assert samples(text, "outbox_subscriber_backlog", state="failed") == [0]
 
 
 def test_an_application_replaces_the_measurement_of_a_direct_call(tmp_path, metrics):
@@ -281,11 +284,10 @@ def test_unnamed_applications_report_their_highest_value(shares_the_object, tmp_
     class Watched(PrometheusMetrics):
         def subscriber_backlogs(self, group, backlogs):
             super().subscriber_backlogs(group, backlogs)
-            names = ["subscriber_paused", "outbox_subscriber_paused"]
-            measured.append([total(self, name) for name in names])
+            measured.append(total(self, "subscriber_paused"))
 
     def measure(app):
-        """Start the application, and return the gauges after its first measurement."""
+        """Start the application, and return the gauge after its first measurement."""
         measured.clear()
         app.start()
         eventually(lambda: measured)
@@ -309,12 +311,12 @@ def test_unnamed_applications_report_their_highest_value(shares_the_object, tmp_
         paused = create_app(engines["eu"])
         healthy = create_app(engines["us"])
 
-        assert measure(paused) == [1, 1]
-        assert measure(healthy) == [1, 1]
+        assert measure(paused) == 1
+        assert measure(healthy) == 1
 
         paused.shutdown()
         healthy.shutdown()
-        assert measure(create_app(engines["us"])) == [0, 0]
+        assert measure(create_app(engines["us"])) == 0
 
     assert [record.message for record in caplog.records if record.levelno >= WARNING] == []
 
@@ -326,7 +328,6 @@ def test_a_subscriber_that_one_shard_removes_keeps_the_gauges_of_the_other(metri
 
     text = metrics.exposition()[0].decode()
     assert samples(text, "subscriber_backlog", state="failed") == [2]
-    assert samples(text, "outbox_subscriber_backlog", state="failed") == [2]
 
 
 @needs_fork
@@ -337,9 +338,9 @@ def test_multiprocess_mode_resets_a_removed_subscriber_of_an_exited_process(tmp_
     done = run_program(f"{_PROGRAMS}:remove_a_subscriber", timeout_seconds=60, variables=variables)
 
     assert done.stderr == ""
-    assert sorted(samples(done.stdout, "subscriber_backlog", state="failed")) == [0, 5]
-    assert samples(done.stdout, "subscriber_paused", subscriber="removed") == [0]
-    removed = {"name": "outbox_subscriber_paused", "subscriber": "removed"}
+    failed = samples(done.stdout, "subscriber_backlog", outbox="default", state="failed")
+    assert sorted(failed) == [0, 5]
+    removed = {"name": "subscriber_paused", "subscriber": "removed"}
     assert samples(done.stdout, outbox="default", **removed) == [0]
     assert samples(done.stdout, outbox="other", **removed) == [1]
 

@@ -19,10 +19,12 @@ from prometheus_client import CollectorRegistry, start_http_server
 
 from pragmatic_ddd_app import Retry
 from pragmatic_ddd_prometheus import PrometheusMetrics
-from tests.adapters.app.shop import FAST_RETRIES, Order, Paid, an_app, database, plain_app
+from pragmatic_ddd_redis import RedisConfig, RedisStreamsEventManager
+from tests.adapters.app.shop import FAST_RETRIES, Order, Paid, an_app, database
 from tests.adapters.pytest_plugin import library
 from tests.services import prometheus
 from tests.support import servers
+from tests.support.brokers.topics import only
 from tests.support.script import ROOT, child_environment
 from tests.support.tcp_gate import TcpGate
 from tests.support.waiting import eventually
@@ -84,10 +86,10 @@ def scraped(metrics, job):
 
 
 @contextlib.contextmanager
-def failing_durable_subscribers(metrics, path):
+def failing_subscribers(metrics, path):
     """Run an application with one dead letter and one paused subscriber."""
     engine, metadata = sa.create_engine(f"sqlite:///{path}"), sa.MetaData()
-    app = an_app(engine, metadata=metadata, metrics=metrics, durable=True)
+    app = an_app(engine, metadata=metadata, metrics=metrics)
     app.subscriber("dead", event_type=Paid, retry=Retry(attempts=1))(lambda _: 1 / 0)
     app.subscriber("paused", event_type=Paid, retry=Retry(pause_on=[Exception]))(lambda _: 1 / 0)
     try:
@@ -104,7 +106,8 @@ def failing_durable_subscribers(metrics, path):
 def run_a_saga(metrics, path):
     """Start a saga from a timer, complete it, and send it one more event."""
     engine = sa.create_engine(f"sqlite:///{path}")
-    app = library.an_app(engine, metrics=metrics, sagas=[library.Recall])
+    app = library.an_app(engine, metrics=metrics)
+    app.saga(library.Recall)
     try:
         library.Base.metadata.create_all(engine)
         with app:
@@ -142,26 +145,31 @@ def test_an_alert_fires_when_the_broker_stops_and_every_panel_has_data(job, tmp_
         database("sqlite", tmp_path) as engine,
         TcpGate((broker.hostname, broker.port)) as gate,
     ):
-        app = plain_app(
+        url = f"redis://127.0.0.1:{gate.port}{broker.path}"
+        app = an_app(
             engine,
-            broker=f"redis://127.0.0.1:{gate.port}{broker.path}",
+            broker=url,
             topic=job,
-            group=job,
             metrics=metrics,
-            settings=FAST_RETRIES | {"redis.max-attempts": 1, "redis.partitions": 1},
-            roles="relay,consume",
+            settings=FAST_RETRIES | {"redis.partitions": 1},
+            roles="relay",
         )
 
-        @app.subscriber("warehouse")
         def pack(paid: Paid):
             if paid.note:
                 raise LookupError(paid.note)
+
+        # Wired by hand, so that the broker holds its dead letters.
+        config = RedisConfig(url=url, consumer_group=job, max_attempts=1, partitions=1)
+        serializer = app.outbox.encoding.serializer
+        consumer = RedisStreamsEventManager(config, serializer, only(job), metrics=metrics)
+        consumer.register_subscriber("warehouse", Paid, pack)
 
         def pay(order_id, note=""):
             with app.session() as session, session.begin():
                 session.add(Order(id=order_id).pay(1, note))
 
-        with app:
+        with consumer, app:
             pay(1)
             eventually(lambda: scraped_sends() == 1)
             assert not firing()
@@ -184,7 +192,7 @@ def test_an_alert_fires_when_the_broker_stops_and_every_panel_has_data(job, tmp_
             run_a_saga(metrics, tmp_path / "second.db")  # a quantile needs an increase
 
             assert not firing("Subscriber.+|TimersOverdue")
-            with failing_durable_subscribers(metrics, tmp_path / "durable.db"):
+            with failing_subscribers(metrics, tmp_path / "durable.db"):
                 eventually(lambda: firing("SubscriberDeadLetters") and firing("SubscriberPaused"))
 
             panels = json.loads(_DASHBOARD)["panels"]

@@ -238,7 +238,7 @@ def test_a_running_application_exports_its_consecutive_failures(new_engine):
             assert app.wait_until_idle(PATIENCE)
 
     name = "pragmatic_ddd_subscriber_consecutive_failures"
-    labels = {"group": GROUP, "subscriber": "ship"}
+    labels = {"outbox": "default", "group": GROUP, "subscriber": "ship"}
     with app:  # a start measures the backlog at once
         eventually(lambda: metrics.registry.get_sample_value(name, labels) == 3)
 
