@@ -1,10 +1,8 @@
 """Orders for the tests of units of work and command executors, in memory."""
 
-from collections.abc import Sequence
-
 import attrs
 
-from pragmatic_ddd.application.unit_of_work import UnitOfWork
+from pragmatic_ddd.application.outbox import EventEncoding, OutboxUnitOfWork
 from pragmatic_ddd.domain import (
     AggregateRoot,
     BrokenRuleRegistry,
@@ -13,9 +11,9 @@ from pragmatic_ddd.domain import (
     MessageCode,
     RuleItem,
 )
-from pragmatic_ddd.errors import DomainError, EventRejectedError
-from pragmatic_ddd.ports import Receipt
-from pragmatic_ddd_local import InMemoryRepository, InMemoryTransactionOperations
+from pragmatic_ddd.errors import DomainError
+from pragmatic_ddd_local import InMemoryOutboxStore, InMemoryRepository
+from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 
 
 class OrderPlaced(DomainEvent, name="unit.order.placed"):
@@ -63,42 +61,21 @@ class Invoice(AggregateRoot, name="unit.invoice"):
 ORDER_RULES = EntityRule[Order](RuleItem(OrderRules.NO_LINES, lambda order: bool(order.lines)))
 
 
-@attrs.define
-class Publisher:
-    """Records published events, and can be set to fail."""
-
-    published: list[DomainEvent] = attrs.field(factory=list)
-    refused: str = ""
-
-    def publish(
-        self, event: DomainEvent, *, subscriber: str | None = None, only_this: bool = False
-    ) -> Receipt:
-        if event.event_type == self.refused:
-            raise EventRejectedError(event.event_id, "orders", "because")
-        self.published.append(event)
-        return Receipt("noted")
-
-    def publish_all(self, events: Sequence[DomainEvent]) -> list[Receipt]:
-        raise NotImplementedError
+ENCODING = EventEncoding(serializer=OrjsonEventSerializer(EventTypeRegistry()))
 
 
 @attrs.define
 class Shop:
-    transactions: InMemoryTransactionOperations = attrs.field(factory=InMemoryTransactionOperations)
-    publisher: Publisher = attrs.field(factory=Publisher)
+    store: InMemoryOutboxStore = attrs.field(factory=InMemoryOutboxStore)
     orders: InMemoryRepository[Order] = attrs.field(init=False)
     invoices: InMemoryRepository[Invoice] = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
-        self.orders = InMemoryRepository(Order, self.transactions)
-        self.invoices = InMemoryRepository(Invoice, self.transactions)
+        self.orders = InMemoryRepository(Order, self.store.transactions)
+        self.invoices = InMemoryRepository(Invoice, self.store.transactions)
 
-    def work(self) -> UnitOfWork:
-        return UnitOfWork(
-            transactions=self.transactions,
-            publisher=self.publisher,
-            repositories={Order: self.orders},
-        )
+    def work(self) -> OutboxUnitOfWork:
+        return work_on(self.store, {Order: self.orders})
 
     def stored(self, order_id: str) -> Order:
         found = self.orders.find_by_id(order_id)
@@ -106,5 +83,11 @@ class Shop:
         return found
 
     @property
-    def published(self) -> list[str]:
-        return [event.event_type.removeprefix("unit.") for event in self.publisher.published]
+    def stored_events(self) -> list[str]:
+        return [message.event_type.removeprefix("unit.") for message in self.store.messages()]
+
+
+def work_on(store, repositories) -> OutboxUnitOfWork:
+    return OutboxUnitOfWork(
+        transactions=store.transactions, store=store, encoding=ENCODING, repositories=repositories
+    )

@@ -44,7 +44,7 @@ def test_a_new_aggregate_is_checked_and_stored_and_its_events_are_published(
     order = executor.execute(Order.place("o1", "cup"), rule=ORDER_RULES)
 
     assert order.version == shop.stored("o1").version == 1
-    assert shop.published == ["order.placed"]
+    assert shop.stored_events == ["order.placed"]
 
 
 def test_an_aggregate_is_found_in_the_unit_of_work_and_changed(
@@ -56,7 +56,7 @@ def test_an_aggregate_is_found_in_the_unit_of_work_and_changed(
 
     assert order.paid
     assert shop.stored("o1").paid
-    assert shop.published == ["order.placed", "order.paid"]
+    assert shop.stored_events == ["order.placed", "order.paid"]
 
 
 def test_an_aggregate_may_bring_its_repository(shop: Shop, executor: ICommandExecutor) -> None:
@@ -74,7 +74,7 @@ def test_a_broken_rule_keeps_a_command_from_being_carried_out(
         executor.execute(Order.place("o1"), rule=ORDER_RULES)
 
     assert not shop.orders.exists_by_id("o1")
-    assert shop.published == []
+    assert shop.stored_events == []
 
 
 def test_a_dry_run_reports_broken_rules_and_changes_nothing(
@@ -91,7 +91,7 @@ def test_a_dry_run_reports_broken_rules_and_changes_nothing(
         "unit.order.placed"
     ]
     assert not shop.orders.exists_by_id("o1")
-    assert shop.published == []
+    assert shop.stored_events == []
 
 
 def test_a_successful_dry_run_changes_nothing(shop: Shop, executor: ICommandExecutor) -> None:
@@ -99,7 +99,7 @@ def test_a_successful_dry_run_changes_nothing(shop: Shop, executor: ICommandExec
 
     assert executor.try_execute(lambda work: work.get(Order, "o1"), Order.pay).is_satisfied
     assert not shop.stored("o1").paid
-    assert shop.published == ["order.placed"]
+    assert shop.stored_events == ["order.placed"]
 
 
 def test_a_dry_run_reports_a_domain_error_of_the_factory(executor: ICommandExecutor) -> None:

@@ -1,4 +1,4 @@
-"""Refused commands and untracked aggregates in the units of work that use repositories."""
+"""Refused commands and untracked aggregates in the unit of work that uses repositories."""
 
 import dataclasses
 import pickle
@@ -10,7 +10,6 @@ import pytest
 from pragmatic_ddd import AggregateRoot, DomainEvent
 from pragmatic_ddd.application.command_executor import CommandExecutor
 from pragmatic_ddd.application.outbox import EventEncoding, OutboxUnitOfWork
-from pragmatic_ddd.application.unit_of_work import UnitOfWork
 from pragmatic_ddd.domain import EntityRule, MessageCode, RuleItem, TrackedList
 from pragmatic_ddd.domain.pending import pending_state
 from pragmatic_ddd.errors import BrokenRuleAggregateError
@@ -52,15 +51,12 @@ FITS = EntityRule[Tank](RuleItem(MessageCode("tank.full", "is full"), lambda tan
 
 @attrs.define
 class Sink:
-    """A publisher and a serializer that notes the events."""
+    """A serializer that notes the events."""
 
     litres: list[int] = attrs.Factory(list)
 
-    def publish(self, event):
-        self.litres.append(event.litres)
-
     def serialize(self, event):
-        self.publish(event)
+        self.litres.append(event.litres)
         return b"{}"
 
     def __getattr__(self, name):
@@ -72,14 +68,16 @@ def sink():
     return Sink()
 
 
-@pytest.fixture(params=[OutboxUnitOfWork, UnitOfWork])
-def new_work(request, sink):
+@pytest.fixture
+def new_work(sink):
     store = InMemoryOutboxStore()
     tanks = InMemoryRepository(Tank, store.transactions)
-    shared = {"transactions": store.transactions, "repositories": {Tank: tanks}}
-    if request.param is UnitOfWork:
-        return lambda: UnitOfWork(publisher=sink, **shared)
-    return lambda: OutboxUnitOfWork(store=store, encoding=EventEncoding(serializer=sink), **shared)
+    return lambda: OutboxUnitOfWork(
+        transactions=store.transactions,
+        store=store,
+        encoding=EventEncoding(serializer=sink),
+        repositories={Tank: tanks},
+    )
 
 
 @pytest.mark.parametrize("is_new", [True, False])

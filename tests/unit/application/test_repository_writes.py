@@ -6,15 +6,14 @@ import uuid
 import attrs
 import pytest
 
-from pragmatic_ddd.application.unit_of_work import UnitOfWork
 from pragmatic_ddd.domain import AggregateRoot, DomainEvent, TrackedList
 from pragmatic_ddd.errors import ConcurrencyError
 from pragmatic_ddd_local import (
+    InMemoryOutboxStore,
     InMemoryReconcileDedup,
     InMemoryRepository,
-    InMemoryTransactionOperations,
 )
-from tests.unit.application.orders import Publisher
+from tests.unit.application.orders import work_on
 
 
 class Synced(DomainEvent, name="unit.shelf.synced"):
@@ -30,17 +29,15 @@ class Shelf(AggregateRoot, name="unit.shelf"):
 
 @attrs.frozen
 class Library:
-    shelves = attrs.field(
-        factory=lambda: InMemoryRepository(Shelf, InMemoryTransactionOperations())
-    )
-    publisher = attrs.field(factory=Publisher)
+    store = attrs.field(factory=InMemoryOutboxStore)
+    shelves = attrs.field()
+
+    @shelves.default
+    def _new_shelves(self):
+        return InMemoryRepository(Shelf, self.store.transactions)
 
     def work(self):
-        return UnitOfWork(
-            transactions=self.shelves.transactions,
-            publisher=self.publisher,
-            repositories={Shelf: self.shelves},
-        )
+        return work_on(self.store, {Shelf: self.shelves})
 
 
 @pytest.mark.parametrize("key", [7, uuid.UUID(int=7)])
@@ -76,7 +73,7 @@ def test_the_hook_runs_once_for_each_write_including_the_removal():
             step(work)
             work.commit()
 
-    assert [event.aggregate_version for event in library.publisher.published] == [1, 2, 3]
+    assert [message.aggregate_version for message in library.store.messages()] == [1, 2, 3]
 
 
 def test_the_second_of_two_changes_to_a_tracked_collection_fails():

@@ -1,13 +1,12 @@
 import contextlib
-import logging
 from typing import Any
 
 import pytest
 
-from pragmatic_ddd.application.unit_of_work import UnitOfWork
+from pragmatic_ddd.application.outbox import OutboxUnitOfWork
 from pragmatic_ddd.domain import invariant
 from pragmatic_ddd.errors import AggregateNotFoundError, ForeignEventError, UnitOfWorkError
-from tests.unit.application.orders import Invoice, Order, Shop
+from tests.unit.application.orders import ENCODING, Invoice, Order, Shop
 
 
 @pytest.fixture
@@ -15,40 +14,17 @@ def shop() -> Shop:
     return Shop()
 
 
-def test_events_are_published_after_the_commit_with_their_position(shop: Shop) -> None:
+def test_events_are_stored_with_their_position(shop: Shop) -> None:
     order = Order.place("o1", "cup")
     order.pay()
     with shop.work() as work:
         work.add(order)
         work.commit()
 
-    places = [
-        (message.aggregate_version, message.event_index) for message in shop.publisher.published
-    ]
+    places = [(message.aggregate_version, message.event_index) for message in shop.store.messages()]
     assert places == [(1, 0), (1, 1)]
-    assert shop.published == ["order.placed", "order.paid"]
+    assert shop.stored_events == ["order.placed", "order.paid"]
     assert shop.stored("o1").line_count == 1
-
-
-def test_a_publish_failure_is_logged_and_does_not_fail_the_commit(
-    shop: Shop, caplog: pytest.LogCaptureFixture
-) -> None:
-    shop.publisher.refused = "unit.order.paid"
-    order = Order.place("o1", "cup")
-    order.pay()
-    order.collect_event(order.triggered_events.snapshot()[0])
-    lost = [event.event_id for event in order.triggered_events.snapshot()[1:]]
-    with shop.work() as work, caplog.at_level(logging.ERROR):
-        work.add(order)
-        work.commit()
-
-    assert shop.published == ["order.placed"]
-    assert shop.stored("o1").paid
-    [record] = caplog.records
-    assert (
-        record.getMessage()
-        == f"publishing failed and there is no outbox, so these events are lost: {', '.join(lost)}"
-    )
 
 
 @pytest.mark.parametrize(
@@ -66,19 +42,6 @@ def test_an_event_without_a_later_commit_is_reported(shop, caplog, ending, is_re
         order.pay()
 
     assert ("event unit.order.paid" in caplog.text) is is_reported
-
-
-def test_it_cannot_join_an_open_transaction(shop: Shop) -> None:
-    def join() -> None:
-        with shop.work() as work:
-            work.add(Order.place("o1", "cup"))
-            work.commit()
-
-    with pytest.raises(UnitOfWorkError, match="cannot join an open transaction"):
-        shop.transactions.execute(join)
-
-    assert shop.orders.find_by_id("o1") is None
-    assert shop.published == []
 
 
 def test_a_loaded_aggregate_that_is_changed_without_an_event_and_not_added_is_not_saved(
@@ -149,13 +112,15 @@ def test_operations_of_a_loaded_aggregate_are_forgotten_when_it_is_rolled_back(
 def test_invalid_arguments_are_rejected(shop: Shop) -> None:
     wrong: Any = 5
     arguments: dict[str, Any] = {
-        "transactions": shop.transactions,
-        "publisher": shop.publisher,
+        "transactions": shop.store.transactions,
+        "store": shop.store,
+        "encoding": ENCODING,
+        "eager": None,
         "repositories": {},
     }
     for name in arguments:
         with pytest.raises(TypeError, match=f"{name} = 5"):
-            UnitOfWork(**arguments | {name: wrong})
+            OutboxUnitOfWork(**arguments | {name: wrong})
 
 
 def test_ctrl_c_during_a_commit_restores_the_events_and_the_version(shop: Shop) -> None:
@@ -185,7 +150,7 @@ def test_an_event_that_was_collected_under_another_id_fails_the_commit(shop: Sho
             work.commit()
 
     assert shop.orders.find_by_id("o2") is None
-    assert shop.published == []
+    assert shop.stored_events == []
 
 
 def test_a_removed_aggregate_need_not_satisfy_its_invariants(shop: Shop) -> None:

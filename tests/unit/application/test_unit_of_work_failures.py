@@ -2,11 +2,11 @@
 
 import pytest
 
-from pragmatic_ddd.application.unit_of_work import UnitOfWork
+from pragmatic_ddd.application.outbox import OutboxUnitOfWork
 from pragmatic_ddd.domain import invariant
 from pragmatic_ddd.errors import ConcurrencyError, DomainError, UnitOfWorkError
 from tests.support.warning_codes import warning_codes
-from tests.unit.application.orders import ORDER_RULES, Invoice, Order, OrderRules, Shop
+from tests.unit.application.orders import ORDER_RULES, Invoice, Order, OrderRules, Shop, work_on
 
 
 class FilledOrder(Order):
@@ -20,17 +20,11 @@ def shop() -> Shop:
     return Shop()
 
 
-def fail_to_commit(shop: Shop, work: UnitOfWork) -> None:
+def fail_to_commit(shop: Shop, work: OutboxUnitOfWork) -> None:
     shop.orders.save(Order(id="taken"))
     work.add(Order(id="taken"))
     with pytest.raises(ConcurrencyError):
         work.commit()
-
-
-def work_with(shop: Shop, orders: object) -> UnitOfWork:
-    return UnitOfWork(
-        transactions=shop.transactions, publisher=shop.publisher, repositories={Order: orders}
-    )
 
 
 def test_a_broken_invariant_fails_the_commit_even_if_the_repository_ignores_it(shop: Shop) -> None:
@@ -38,12 +32,12 @@ def test_a_broken_invariant_fails_the_commit_even_if_the_repository_ignores_it(s
         def save(self, order: Order) -> None:
             order.version += 1
 
-    with work_with(shop, UncheckedOrders()) as work:
+    with work_on(shop.store, {Order: UncheckedOrders()}) as work:
         work.add(FilledOrder.place("o1"))
         with pytest.raises(DomainError, match="has no lines"):
             work.commit()
 
-    assert shop.published == []
+    assert shop.stored_events == []
 
 
 def test_a_dry_run_finds_the_broken_invariant_of_an_added_aggregate(shop: Shop) -> None:
@@ -143,4 +137,4 @@ def test_a_repository_with_an_async_method_is_rejected(shop: Shop) -> None:
         async def save(self, order: Order) -> None: ...
 
     with pytest.raises(TypeError, match="async def"):
-        work_with(shop, AsyncOrders()).add(Order(id="o1"))
+        work_on(shop.store, {Order: AsyncOrders()}).add(Order(id="o1"))

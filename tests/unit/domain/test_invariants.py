@@ -1,4 +1,4 @@
-"""Invariants without a database: their declaration, and the units of work over repositories."""
+"""Invariants without a database: their declaration, and the unit of work over repositories."""
 
 import functools
 
@@ -7,10 +7,10 @@ import pytest
 
 from pragmatic_ddd import AggregateRoot, DomainEvent, Entity, check_invariants, invariant
 from pragmatic_ddd.application.command_executor import CommandExecutor
-from pragmatic_ddd.application.unit_of_work import UnitOfWork
 from pragmatic_ddd.domain import MessageCode
 from pragmatic_ddd.errors import BrokenRuleAggregateError
-from pragmatic_ddd_local import InMemoryRepository, InMemoryTransactionOperations
+from pragmatic_ddd_local import InMemoryOutboxStore, InMemoryRepository
+from tests.unit.application.orders import work_on
 
 
 class Boarded(DomainEvent, name="lift.boarded"):
@@ -37,11 +37,6 @@ class Lift(Limited, AggregateRoot, name="lift"):
     @invariant(MessageCode("lift.empty", "is empty"))
     def has_load(self):
         return bool(self.loads)
-
-
-class Publisher(list):
-    publish = list.append
-    publish_all = list.extend
 
 
 def test_every_failure_is_listed_and_the_hook_is_not_called():
@@ -124,14 +119,9 @@ def test_misuse_is_rejected(mistake, expected):
 
 
 def test_a_command_in_memory_is_checked_after_the_hook_and_leaves_nothing():
-    transactions = InMemoryTransactionOperations()
-    lifts = InMemoryRepository(Lift, transactions)
-    published = Publisher()
-    commands = CommandExecutor(
-        lambda: UnitOfWork(
-            transactions=transactions, repositories={Lift: lifts}, publisher=published
-        )
-    )
+    store = InMemoryOutboxStore()
+    lifts = InMemoryRepository(Lift, store.transactions)
+    commands = CommandExecutor(lambda: work_on(store, {Lift: lifts}))
     lift = commands.execute(Lift(id=1, loads=[4]))
 
     assert commands.try_execute(lift, lambda lift: lift.board(6)).is_satisfied
@@ -145,5 +135,5 @@ def test_a_command_in_memory_is_checked_after_the_hook_and_leaves_nothing():
         lifts.save(Lift(id=2))
     commands.execute(lift, lambda lift: lift.board(1))
 
-    assert (lifts.find_by_id(1).loads, lift.version, len(published)) == ([4, 1], 2, 1)
+    assert (lifts.find_by_id(1).loads, lift.version, len(store.messages())) == ([4, 1], 2, 1)
     assert not lifts.exists_by_id(2)
