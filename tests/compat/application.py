@@ -1,8 +1,9 @@
-"""A program that is wired by hand. Every release and the current code run it."""
+"""A program that is wired by hand. It continues from the rows of every release."""
 
 import sqlalchemy as sa
 from sqlalchemy import orm
 
+import pragmatic_ddd_app
 import pragmatic_ddd_sqlalchemy as adapter
 from pragmatic_ddd import AggregateRoot
 from pragmatic_ddd.application.identifiers import SegmentIdGenerator
@@ -35,6 +36,19 @@ def bill(session, account_id, version):
     account = session.get(Account, account_id) or Account(id=account_id)
     account.collect_event(billed(account_id, version))
     session.add(account)
+
+
+def billing_service(url, metadata, **options: object):
+    """Return an application with the group and the source that wrote the snapshots."""
+    return pragmatic_ddd_app.Application.service(
+        "billing",
+        sa.create_engine(url, poolclass=sa.NullPool),
+        metadata=metadata,
+        group="outbox_message",
+        source="/pragmatic-ddd",
+        prepare_sqlite=True,
+        **options,
+    )
 
 
 class Application:

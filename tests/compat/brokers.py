@@ -1,4 +1,4 @@
-"""Each broker through a plain client, and through an event manager built with the released API.
+"""Each broker through a plain client, and through its event manager.
 
 A message is a dict of text: ``body``, ``headers``, and whatever else the broker routes by.
 """

@@ -1,10 +1,11 @@
-"""A service whose rate limit has a burst, for releases from 0.5.0."""
+"""A service whose rate limit has a burst. The snapshots have its rows from 0.5.0."""
 
 import datetime as dt
 
 import sqlalchemy as sa
 
-from pragmatic_ddd_app import Application, RateLimit
+from pragmatic_ddd_app import RateLimit
+from tests.compat.application import billing_service
 from tests.compat.history import run
 from tests.compat.sample import Billed, billed
 
@@ -12,8 +13,7 @@ METADATA = sa.MetaData()
 
 
 def mail_service(url, mailed):
-    engine = sa.create_engine(url, poolclass=sa.NullPool)
-    app = Application(engine, metadata=METADATA, events=[Billed], durable=True)
+    app = billing_service(url, METADATA, events=[Billed])
 
     @app.subscriber("mail", rate_limit=RateLimit(20, per=dt.timedelta(days=1), burst=5))
     def mail(event: Billed):

@@ -1,11 +1,12 @@
-"""A service with a read model, an erased aggregate and a rate limit, for releases from 0.4.0."""
+"""A service with a read model, an erased aggregate and a rate limit, in snapshots from 0.4.0."""
 
 import datetime as dt
 
 import sqlalchemy as sa
 from sqlalchemy import orm
 
-from pragmatic_ddd_app import Application, RateLimit
+from pragmatic_ddd_app import RateLimit
+from tests.compat.application import billing_service
 from tests.compat.sample import Billed, billed
 
 METADATA = sa.MetaData()
@@ -13,8 +14,7 @@ JOURNAL = sa.Table("journal", METADATA, sa.Column("event_id", sa.String(40), pri
 
 
 def journal_service(url, mailed):
-    engine = sa.create_engine(url, poolclass=sa.NullPool)
-    app = Application(engine, metadata=METADATA, events=[Billed], durable=True, archive=True)
+    app = billing_service(url, METADATA, events=[Billed], archive=True)
 
     @app.read_model("journal", tables=[JOURNAL])
     def add(event: Billed, session: orm.Session):

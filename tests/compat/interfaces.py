@@ -5,7 +5,6 @@ items. ``--app=`` takes a value, ``<1>`` is the first argument, ``<1>...`` accep
 ``!`` marks a required item.
 """
 
-import argparse
 import importlib
 import inspect
 import re
@@ -14,29 +13,29 @@ from http import HTTPStatus
 from pathlib import Path
 
 import sqlalchemy as sa
+import typer
+from prometheus_client import CollectorRegistry
 
 from pragmatic_ddd.application.events import ConfigurableTopicResolver
 from pragmatic_ddd.application.feature_toggle import ConfigurableFeatureToggle
 from pragmatic_ddd.errors import ConfigurationError
+from pragmatic_ddd_app import Application
+from pragmatic_ddd_cli.commands import _cli
+from pragmatic_ddd_console import Console
+from pragmatic_ddd_prometheus import PrometheusMetrics
+from tests.compat.announcements import Break, mention_subject
 from tests.compat.sample import Billed
 
 _REQUIRED = "!"
+_SETTINGS = "settings of "
+_ROUTES = "routes of "
 
 
 def interfaces(packages):
     """Return the items of each interface. ``packages`` names the packages that the tree has."""
-    from pragmatic_ddd_relay.command_line import _parser
-
-    found = dict(_argparse_commands("python -m pragmatic_ddd_relay", _parser()))
-    if "pragmatic_ddd_cli" in packages:
-        import typer
-
-        from pragmatic_ddd_cli.commands import _cli
-
-        found |= _typer_commands("pragmatic-ddd", typer.main.get_command(_cli))
+    found = dict(_typer_commands("pragmatic-ddd", typer.main.get_command(_cli)))
     found |= _settings(packages)
-    if "pragmatic_ddd_console" in packages:
-        found |= _routes()
+    found |= _routes()
     return found
 
 
@@ -56,15 +55,30 @@ def from_text(text):
 def incompatibilities(released, current):
     """Yield each change that breaks a user of the released interfaces."""
     for name, old in released.items():
-        if name not in current:
-            yield f"{name} was removed"
+        new = current.get(name, set())
+        if name not in current and not name.startswith((_SETTINGS, _ROUTES)):
+            # A command that `python -m` runs goes with its package.
+            package = name.removeprefix("python -m ").split()[0]
+            subjects = {name, package} if name.startswith("python -m ") else {name}
+            yield Break(f"{name} was removed", frozenset(subjects))
             continue
-        for item in sorted(old - current[name]):
+        for item in sorted(old - new):
             if not item.startswith(_REQUIRED):
-                yield f"{name}: {item} was removed"
-        for item in sorted(current[name] - old):
+                yield Break(f"{name}: {item} was removed", frozenset({_subject(name, item)}))
+        for item in sorted(new - old):
             if item.startswith(_REQUIRED):
-                yield f"{name}: {item.removeprefix(_REQUIRED)} became required"
+                required = item.removeprefix(_REQUIRED)
+                subjects = {mention_subject(_subject(name, required))}
+                yield Break(f"{name}: {required} became required", frozenset(subjects))
+
+
+def _subject(name, item):
+    """Return how UPGRADING.md writes this setting, route or flag."""
+    if name.startswith(_SETTINGS):
+        return item
+    if name.startswith(_ROUTES):
+        return item.replace(":", " ")
+    return f"{name} {item.removesuffix('=')}"
 
 
 def _flag(names, *, takes_value, is_required):
@@ -80,22 +94,6 @@ def _argument(position, *, takes_many, is_required):
         yield f"<{position}>..."
     if is_required:
         yield f"{_REQUIRED}<{position}>"
-
-
-def _argparse_commands(name, parser):
-    items, position = set(), 0
-    for action in parser._actions:
-        if isinstance(action, argparse._SubParsersAction):
-            for command, subparser in action.choices.items():
-                yield from _argparse_commands(f"{name} {command}", subparser)
-        elif action.option_strings:
-            names, takes_value = action.option_strings, action.nargs != 0
-            items.update(_flag(names, takes_value=takes_value, is_required=action.required))
-        else:
-            position += 1
-            takes_many = action.nargs in ("+", "*")
-            items.update(_argument(position, takes_many=takes_many, is_required=action.required))
-    yield name, items
 
 
 def _typer_commands(name, command):
@@ -169,13 +167,8 @@ def _settings(packages):
 
 
 def _routes():
-    from prometheus_client import CollectorRegistry
-
-    from pragmatic_ddd_app import Application
-    from pragmatic_ddd_console import Console
-    from pragmatic_ddd_prometheus import PrometheusMetrics
-
-    app = Application(
+    app = Application.service(
+        "billing",
         sa.create_engine("sqlite://"),
         metadata=sa.MetaData(),
         events=[Billed],

@@ -7,86 +7,70 @@ the class of that result, whatever its name and module are.
 
 import importlib
 import inspect
+import itertools
 import pkgutil
+import re
 from collections import defaultdict
 from inspect import Parameter
 
+from tests.compat.announcements import Break, argument_subject, mention_subject
 from tests.compat.returned_types import constructor_attributes, is_of_the_library, returned_classes
-from tests.compat.sample import RELEASED
+from tests.compat.sample import LAST_RELEASE, RELEASED
 
-# The modules whose `__all__` is a promise. "What is stable" in the manual lists the same ones.
-_EXPORTING_MODULES = (
-    "pragmatic_ddd/**/__init__.py",
-    "pragmatic_ddd/errors.py",
-    "pragmatic_ddd/testing/serializer.py",
-    "adapters/*/__init__.py",
-    "adapters/*/column_types/__init__.py",
-    "adapters/pragmatic_ddd_pytest/broker_adapter.py",
-    "adapters/pragmatic_ddd_sqlalchemy/errors.py",
-    "adapters/pragmatic_ddd_sqlalchemy/migrations.py",
-)
+SNAPSHOT = RELEASED / LAST_RELEASE / "public_api.txt"
+
 _VARIADIC = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 _POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
+_KEYWORD = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
 _ABSTRACT = "abstract "
 _CALL = "<call>"
 _STEP = "->"
 _INTERNALS = "internals"
-_OPERATIONS = "pragmatic_ddd_sqlalchemy.operations"
 
 
-def public_paths(root, releases):
-    """Return the import paths that an ``__all__`` lists, or that one of ``releases`` promised."""
-    return {*_exported_paths(root), *_exported_operations(root), *_released_paths(releases)}
+def public_paths(root):
+    """Return the import path of each name that an ``__all__`` lists."""
+    paths = set()
+    for folder in (root, root / "adapters"):
+        for file in folder.glob("pragmatic_ddd*/**/*.py"):
+            if re.search(r"^__all__ = ", file.read_text(encoding="utf-8"), re.MULTILINE):
+                dotted = ".".join(file.relative_to(folder).with_suffix("").parts)
+                module = dotted.removesuffix(".__init__")
+                paths.update(f"{module}:{name}" for name in importlib.import_module(module).__all__)
+    return paths
 
 
-def new_blocks(root, releases):
-    """Return the blocks of the tree at ``root`` that none of the earlier ``releases`` has."""
-    known = set(_released_blocks(releases))
-    return [block for block in snapshot(root, releases) if block not in known]
+def new_blocks(root):
+    """Return the blocks of the tree at ``root`` that the last release does not have."""
+    released = set(read_blocks(SNAPSHOT))
+    return [block for block in snapshot(public_paths(root)) if block not in released]
 
 
-def snapshot(root, releases):
-    """Return the blocks of the tree at ``root``, which must be the one that is imported."""
-    paths = defaultdict(set)
-    for path in {*_exported_paths(root), *_released_paths(releases)}:
+def snapshot(import_paths):
+    """Return the blocks of the objects at these paths, and of their results."""
+    paths_by_object = defaultdict(list)
+    for path in sorted(import_paths):
         name = path.partition(":")[2]
-        paths[name, id(pkgutil.resolve_name(path))].add(path)
-    groups = sorted(map(sorted, paths.values()))
+        paths_by_object[name, id(pkgutil.resolve_name(path))].append(path)
+    groups = list(paths_by_object.values())
     blocks = [_block(group, members(pkgutil.resolve_name(group[0]))) for group in groups]
-    return blocks + sorted(_reachable_blocks(root, [group[-1] for group in groups]))
+    return blocks + sorted(_result_blocks([group[-1] for group in groups]))
 
 
-def _reachable_blocks(root, named_paths):
-    """Yield the blocks of constructors' attributes, of the operations, and of every result."""
+def _result_blocks(named_paths):
+    """Yield a block for each class that has no public name, but that callers receive."""
     routes = [(path, pkgutil.resolve_name(path)) for path in named_paths]
     seen = {id(value) for _, value in routes}
-    for path, value in routes:
-        if attributes := _attributes(value):
-            # Each block is checked alone, and an abstract method that it omits counts as new.
-            abstract = [line for line in members(value) if line.startswith(_ABSTRACT)]
-            yield _block([path], abstract + attributes)
-
-    exported = _exported_operations(root)
     # The list grows while it is walked, so each class gets its shortest route.
     for route, value in routes:
         for step, cls in _results(value):
             if id(cls) not in seen:
                 seen.add(id(cls))
-                routes.append((route + _STEP + step, cls))
-                # Callers receive these objects and do not construct them.
+                longer_route = route + _STEP + step
+                routes.append((longer_route, cls))
+                # Callers do not construct these objects.
                 lines = [line for line in members(cls) if not line.startswith(_CALL)]
-                paths = [path for path, value in exported.items() if value is cls]
-                yield _block([*paths, routes[-1][0]], lines + _attributes(cls))
-    for path, value in exported.items():
-        if id(value) not in seen:
-            yield _block([path], [*members(value), *_attributes(value)])
-
-
-def _exported_operations(root):
-    if not (root / "adapters" / _OPERATIONS.replace(".", "/")).is_dir():
-        return {}
-    package = importlib.import_module(_OPERATIONS)
-    return {f"{_OPERATIONS}:{name}": getattr(package, name) for name in package.__all__}
+                yield _block([longer_route], lines)
 
 
 def _results(value):
@@ -110,17 +94,23 @@ def broken_promises(block):
     paths, *lines = block.split("\n    ")
     for path in paths.split():
         import_path, *steps = path.split(_STEP)
+        module, _, name = import_path.partition(":")
+        route = [name, *(step for step in steps if step != _CALL)]
+        owner = ".".join(route)
+        # A result goes with any member that leads to it.
+        subjects = frozenset({module, *itertools.accumulate(route, "{}.{}".format)})
         try:
             values = [pkgutil.resolve_name(import_path)]
         except (ImportError, AttributeError) as error:
-            yield f"{path}: {error}"
+            yield Break(f"{path}: {error}", subjects)
             continue
         for step in steps:
             values = [cls for value in values for cls in _follow(value, step)]
         # A result type can name several classes, and the block describes one of them.
-        candidates = [list(incompatibilities(lines, value)) for value in values]
-        problems = min(candidates, key=len, default=["was removed, or its type is not annotated"])
-        yield from (f"{path}: {problem}" for problem in problems)
+        candidates = [list(incompatibilities(lines, value, owner)) for value in values]
+        missing = Break("was removed, or its type is not annotated", subjects)
+        for change in min(candidates, key=len, default=[missing]):
+            yield Break(f"{path}: {change.description}", change.subjects)
 
 
 def read_blocks(file):
@@ -138,6 +128,7 @@ def members(value):
         member = getattr(value, name, None)
         signature = _signature_text(member) if inspect.isroutine(member) else ""
         yield (_ABSTRACT if name in abstract else "") + name + signature
+    yield from _attributes(value)
 
 
 def _member_names(cls):
@@ -155,8 +146,8 @@ def _attributes(value):
     return sorted(names - set(dir(value)) - {_INTERNALS})
 
 
-def incompatibilities(lines, value):
-    """Yield each change that breaks a program written against the snapshot ``lines``."""
+def incompatibilities(lines, value, owner):
+    """Yield each change of ``value`` that breaks a program written against the snapshot lines."""
     new_abstract = set(value.__abstractmethods__ if inspect.isabstract(value) else ())
     # `dir` omits the methods and properties of an enumeration.
     present = {*dir(value), *(_member_names(value) if inspect.isclass(value) else ())}
@@ -165,35 +156,35 @@ def incompatibilities(lines, value):
         if line.startswith(_ABSTRACT):
             new_abstract.discard(name)
         if name != _CALL and name not in present and name not in _attributes(value):
-            yield f"{name} was removed"
+            yield Break(f"{name} was removed", frozenset({f"{owner}.{name}"}))
         elif has_signature:
-            member = value if name == _CALL else getattr(value, name)
             released = inspect.signature(eval(f"lambda {parameters[:-1]}: None"))
-            if not callable(member) or not _accepts(inspect.signature(member), released):
-                yield f"{line} became {name}{_signature_text(member)}"
-    yield from (f"{name} is a new abstract method" for name in sorted(new_abstract))
+            if name == _CALL:
+                yield from _changed_calls(released, value, [owner])
+            else:
+                yield from _changed_calls(released, getattr(value, name), [f"{owner}.{name}", name])
+    for name in sorted(new_abstract):
+        subjects = frozenset({mention_subject(f"{owner}.{name}")})
+        yield Break(f"{name} is a new abstract method", subjects)
 
 
-def _exported_paths(root):
-    for pattern in _EXPORTING_MODULES:
-        for file in root.glob(pattern):
-            dotted = ".".join(file.relative_to(root).with_suffix("").parts)
-            module = dotted.removeprefix("adapters.").removesuffix(".__init__")
-            for name in getattr(importlib.import_module(module), "__all__", ()):
-                yield f"{module}:{name}"
-
-
-def _released_blocks(releases):
-    for release in releases:
-        yield from read_blocks(RELEASED / release / "public_api.txt")
-
-
-def _released_paths(releases):
-    """Yield the released import paths, except those that ``_reachable_blocks`` describes."""
-    for block in _released_blocks(releases):
-        paths = block.partition("\n")[0]
-        if _STEP not in paths and not paths.startswith(f"{_OPERATIONS}:"):
-            yield from paths.split()
+def _changed_calls(released, function, names):
+    """Yield each removed argument, and any other change. ``names`` starts with the full name."""
+    full_name = names[0]
+    whole_call = frozenset({f"{full_name}(...)"})
+    if not callable(function):
+        yield Break(f"{full_name} is no longer callable", whole_call)
+        return
+    current = inspect.signature(function)
+    kept = []
+    for name, parameter in released.parameters.items():
+        if name in current.parameters or parameter.kind not in _KEYWORD:
+            kept.append(parameter)
+        else:
+            subjects = {argument_subject(owner, name) for owner in names}
+            yield Break(f"{name}= of {full_name} was removed", whole_call | subjects)
+    if not _accepts(current, released.replace(parameters=kept)):
+        yield Break(f"{full_name}{_text_of(released)} became {_text_of(current)}", whole_call)
 
 
 def _is_enum_or_alias(value):
@@ -202,16 +193,19 @@ def _is_enum_or_alias(value):
 
 def _signature_text(function):
     try:
-        parameters = inspect.signature(function).parameters.values()
+        return _text_of(inspect.signature(function))
     except (TypeError, ValueError):
         return ""
+
+
+def _text_of(signature):
     bare = [
         Parameter(
             parameter.name,
             parameter.kind,
             default=parameter.empty if parameter.default is parameter.empty else ...,
         )
-        for parameter in parameters
+        for parameter in signature.parameters.values()
         if not (parameter.kind is Parameter.KEYWORD_ONLY and parameter.name.startswith("_"))
     ]
     return str(inspect.Signature(bare)).replace("=Ellipsis", "=...")

@@ -1,4 +1,4 @@
-"""A service that is built on ``Application``. Releases from 0.2.0 and the current code run it."""
+"""A service whose durable subscribers also read inboxes, in snapshots from 0.2.0."""
 
 import datetime as dt
 from contextlib import ExitStack
@@ -6,7 +6,14 @@ from contextlib import ExitStack
 import sqlalchemy as sa
 from sqlalchemy import orm
 
+from pragmatic_ddd.application.inbox import once
 from pragmatic_ddd_app import Application
+from pragmatic_ddd_sqlalchemy import (
+    SqlAlchemyInbox,
+    SqlAlchemyWatermarkInbox,
+    inbox_table,
+    watermark_table,
+)
 from tests.compat.application import Account, bill
 from tests.compat.brokers import Redis, eventually
 from tests.compat.sample import Billed
@@ -20,8 +27,10 @@ class Service(ExitStack):
         super().__init__()
         self.metadata = sa.MetaData()
         self.handled = {"by-id": [], "by-watermark": []}
-        self.app = Application(
-            sa.create_engine(url, poolclass=sa.NullPool),
+        engine = sa.create_engine(url, poolclass=sa.NullPool)
+        self.app = Application.service(
+            "billing",
+            engine,
             metadata=self.metadata,
             events=[Billed],
             broker=servers.redis_url(),
@@ -30,10 +39,16 @@ class Service(ExitStack):
             archive=True,
             detect_gaps=[Account],
             settings={"outbox.retention": "36500d"},
+            prepare_sqlite=True,
         )
         self.callback(self.app.store.close)
-        self._subscribe("by-id", inbox=True)
-        self._subscribe("by-watermark", inbox="watermark")
+        sessions = orm.sessionmaker(engine)
+        inbox = SqlAlchemyInbox(sessions, inbox_table(self.metadata))
+        watermarks = watermark_table(self.metadata)
+        self._subscribe("by-id", inbox)
+        self._subscribe(
+            "by-watermark", SqlAlchemyWatermarkInbox(sessions, watermarks, unplaced=inbox)
+        )
 
     def bill(self, account_id, version):
         with self.app.session() as session, session.begin():
@@ -44,9 +59,10 @@ class Service(ExitStack):
             eventually(lambda: all(set(event_ids) <= set(ids) for ids in self.handled.values()))
 
     def _subscribe(self, name, inbox):
-        @self.app.subscriber(name, inbox=inbox)
         def handle(event: Billed, _: orm.Session):
             self.handled[name].append(event.event_id)
+
+        self.app.subscriber(name, event_type=Billed)(once(inbox, name, handle))
 
 
 def purge(store, count):

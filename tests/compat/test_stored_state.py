@@ -1,6 +1,6 @@
 """The values that keep state in other columns are listed in docs/reference/stored-formats.md.
 
-If a test fails, restore the value. Stored rows contain it, and other releases read it.
+If a test fails, restore the value. Stored rows contain it.
 """
 
 import datetime as dt
@@ -22,18 +22,15 @@ from pragmatic_ddd.errors import EventPublishError
 from pragmatic_ddd.ports import EventPlace
 from pragmatic_ddd.ports.timers import TICK_AGGREGATE_TYPE
 from pragmatic_ddd_app.display import without_preamble
-from pragmatic_ddd_app.registry import inbox_groups
 from pragmatic_ddd_sqlalchemy import (
     create_sqlite_engine,
     durable_tables,
-    inbox_table,
     tables,
     watermark_table,
 )
 from pragmatic_ddd_sqlalchemy.deliveries import deduplication, fairness, superseding
 from pragmatic_ddd_sqlalchemy.durable import claim_tokens
 from pragmatic_ddd_sqlalchemy.durable.rows import EARLY_EVENT
-from pragmatic_ddd_sqlalchemy.inbox.group_records import GroupRecords, NameUse
 from pragmatic_ddd_sqlalchemy.operations.moving.names import SubscriberKey
 from pragmatic_ddd_sqlalchemy.operations.moving.records import MoveRecords
 from pragmatic_ddd_sqlalchemy.sagas.handler import EARLY_HEADER
@@ -42,7 +39,6 @@ from pragmatic_ddd_sqlalchemy.store.destination import DestinationRow
 from pragmatic_ddd_sqlalchemy.timers import firing, scheduled_jobs, timeout_holds
 
 METADATA = sa.MetaData()
-INBOX = inbox_table(METADATA)
 WATERMARK = watermark_table(METADATA)
 DURABLE = durable_tables(METADATA)
 
@@ -68,7 +64,6 @@ def stored(engine, table, columns):
         (tables.ERASED, '"(erased)"'),
         (TICK_AGGREGATE_TYPE, "pragmatic-ddd.recurring"),
         (stored_name("billing", "ship"), "namespace:billing:ship"),
-        (inbox_groups.NO_GROUP, "(none)"),
         (scheduled_jobs.JOB_TIMER, "job"),
         (timeout_holds.HELD_PREFIX, "waits for event "),
         (EARLY_HEADER, "saga-early-event"),
@@ -84,18 +79,6 @@ def stored(engine, table, columns):
 )
 def test_a_fixed_value_keeps_its_spelling(value, literal):
     assert value == literal
-
-
-def test_the_record_of_a_group(engine):
-    with engine.begin() as connection:
-        for table in (INBOX, WATERMARK):
-            GroupRecords(table, "shop").refresh(connection, [NameUse("ship", ["order.paid"])])
-
-    key = "d83dfa99048bd32748c413bacfbee308 shop"
-    assert stored(engine, INBOX, "subscriber message_id") == [("namespace::groups", key)]
-    assert stored(engine, WATERMARK, "subscriber aggregate_type aggregate_id") == [
-        ("namespace::groups", "consumer group", key)
-    ]
 
 
 def test_a_skipped_range(engine):

@@ -1,4 +1,4 @@
-"""A service with durable subscribers, timers and a saga, for releases from 0.3.0."""
+"""A service with durable subscribers, timers and a saga, in snapshots from 0.3.0."""
 
 import datetime as dt
 
@@ -6,8 +6,9 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 
 from pragmatic_ddd import DomainEvent, Saga, handles, starts_with
-from pragmatic_ddd_app import Application, Retry
+from pragmatic_ddd_app import Retry, Router
 from pragmatic_ddd_sqlalchemy import Versioned
+from tests.compat.application import billing_service
 from tests.compat.sample import Billed, billed
 
 _DAY = dt.timedelta(days=1)
@@ -44,13 +45,11 @@ class Dunning(Base, Versioned, Saga, name="compat.dunning"):
 class Workflow:
     def __init__(self, url, failing=()):
         self.handled, self.reminded = [], []
-        self.app = app = Application(
-            sa.create_engine(url, poolclass=sa.NullPool),
-            metadata=Base.metadata,
-            events=[Billed, Paid, Overdue, Reminded],
-            durable=True,
-            sagas=[Dunning],
-        )
+        router = Router()
+        router.saga(Dunning)
+        events = [Billed, Paid, Overdue, Reminded]
+        app = billing_service(url, Base.metadata, events=events, routers=[router])
+        self.app = app
         app.recurring("yearly", "0 0 1 1 *", timezone="UTC", event=Reminded)
 
         @app.subscriber("ledger", retry=Retry(attempts=1))

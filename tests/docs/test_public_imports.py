@@ -5,7 +5,6 @@ import re
 import pytest
 
 from tests.compat.public_api import public_paths
-from tests.compat.sample import RELEASES
 from tests.support.script import ROOT
 
 _PAGES = ("README*.md", "docs/**/*.md", "examples/**/*.md", "examples/**/*.py")
@@ -37,7 +36,7 @@ _ADAPTERS_OF_A_ROOT = {
 
 @pytest.fixture(scope="module")
 def public():
-    paths = public_paths(ROOT, RELEASES)
+    paths = public_paths(ROOT)
     modules = {path.partition(":")[0] for path in paths}
     return paths | modules | _IMPORTED_FOR_SIDE_EFFECTS
 
@@ -78,7 +77,7 @@ def test_a_service_imports_from_few_modules():
     [
         ("from pragmatic_ddd import Job as Task, Saga  # a comment", True),
         ("from pragmatic_ddd.errors import VersionMismatchError", True),
-        ("from pragmatic_ddd_pytest import assert_events", True),  # released without an __all__
+        ("from pragmatic_ddd_pytest import assert_events", True),
         ("from pragmatic_ddd.errors import (\n    DomainError,  # (a)\n    HasFix,\n)", False),
         ("Write `from pragmatic_ddd_pytest import lazy_imports`.", False),
         ("import pragmatic_ddd_pytest.rewriting", False),

@@ -5,11 +5,11 @@ import sys
 import sqlalchemy as sa
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, relationship
 
-from pragmatic_ddd.application.unit_of_work import UnitOfWork
+from pragmatic_ddd.application.outbox import EventEncoding, OutboxUnitOfWork
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.errors import DomainError
 from pragmatic_ddd_local import (
-    InMemoryEventManager,
+    InMemoryOutboxStore,
     InMemoryRepository,
     InMemoryTransactionOperations,
 )
@@ -45,9 +45,10 @@ def undo_a_refused_change():
     engine = sa.create_engine("sqlite://")
     Base.metadata.create_all(engine)
     transactions = InMemoryTransactionOperations()
-    work = UnitOfWork(
+    work = OutboxUnitOfWork(
         transactions=transactions,
-        publisher=InMemoryEventManager(OrjsonEventSerializer(EventTypeRegistry())),
+        store=InMemoryOutboxStore(transactions=transactions),
+        encoding=EventEncoding(serializer=OrjsonEventSerializer(EventTypeRegistry())),
         repositories={Order: InMemoryRepository(Order, transactions)},
     )
     with Session(engine) as session:

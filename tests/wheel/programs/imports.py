@@ -1,13 +1,17 @@
 """The programs of ``test_imports.py``."""
 
 import datetime as dt
-import functools
 import importlib
 import os
 import sys
 import typing
-from pathlib import Path
-from unittest import mock
+
+_DEFERRING_PACKAGES = (
+    "pragmatic_ddd.application.consumer",
+    "pragmatic_ddd_app",
+    "pragmatic_ddd_sqlalchemy",
+    "pragmatic_ddd_sqlalchemy.operations",
+)
 
 
 def _own_modules():
@@ -94,32 +98,38 @@ def handle_a_job_and_an_event(url):
 
 def import_beside_freezegun(folder):
     sys.path.append(folder)
-    del sys.modules["unittest"]  # as in a script
+    assert "unittest" not in sys.modules  # as in a script
     assert "pytest" not in sys.modules
-    for name in ("pragmatic_ddd_app", "pragmatic_ddd_sqlalchemy"):
+    for name in _DEFERRING_PACKAGES:
         package = importlib.import_module(name)
         assert set(package.__all__) <= vars(package).keys()
+        for module, names in package._DEFERRED.items():
+            for deferred in names:
+                assert getattr(package, deferred) is getattr(sys.modules[module], deferred)
 
 
-def import_without_sources():
-    with mock.patch.object(Path, "read_bytes", side_effect=FileNotFoundError):
-        import pragmatic_ddd_app
+def import_without_sources(folder):
+    sys.path.insert(0, folder)
+    package = importlib.import_module("pragmatic_ddd_app")
 
-    assert set(pragmatic_ddd_app.__all__) <= set(vars(pragmatic_ddd_app))
+    assert package.__file__.endswith(".pyc"), package.__file__
+    assert all(getattr(package, name) for name in package.__all__)
 
 
-def read_as_attributes(modules):
-    for module in modules:
-        package, *attributes = module.split(".")
-        functools.reduce(getattr, attributes, importlib.import_module(package))
+def read_a_submodule_as_an_attribute():
+    package = importlib.import_module("pragmatic_ddd_sqlalchemy")
+
+    assert not hasattr(package, "migrations")
+    from pragmatic_ddd_sqlalchemy import migrations
+
+    assert package.migrations is migrations
 
 
 def import_each_first(modules):
     # The forks share the packages that every module loads, but nothing that is deferred.
     importlib.import_module("pragmatic_ddd_app")
     for module in modules:
-        for load in (importlib.import_module, lambda name: read_as_attributes([name])):
-            if os.fork() == 0:
-                load(module)
-                os._exit(0)
-            assert os.wait()[1] == 0, module
+        if os.fork() == 0:
+            importlib.import_module(module)
+            os._exit(0)
+        assert os.wait()[1] == 0, module
