@@ -1,4 +1,4 @@
-"""The scenario in which release 1.0.0rc1 and the current code share the tables."""
+"""The scenario in which release 1.0.0rc2 and the current code share the tables."""
 
 import contextlib
 import functools
@@ -21,8 +21,8 @@ from tests.acceptance.faults.durable.traced_worker import run_traced, traced_eve
 from tests.acceptance.faults.durable.worker import Worker
 from tests.support.script import ROOT
 
-_OLD = "1.0.0rc1"
-_OLD_COMMIT = "17481cf1"
+_OLD = "1.0.0rc2"
+_OLD_COMMIT = "f35c61f3"
 _CURRENT = "current"
 _RELEASES = (_OLD, _CURRENT)
 _BACKLOG_STEPS = 10

@@ -1,6 +1,6 @@
 """A worker that records which events its release has stored and handled.
 
-This file also runs as a script on an export of 1.0.0rc1, so it may only import what that has.
+This file also runs as a script on an export of 1.0.0rc2, so it may only import what that has.
 """
 
 import json
