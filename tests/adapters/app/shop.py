@@ -1,17 +1,19 @@
 """A small service for the tests of ``Application``."""
 
 import contextlib
+import datetime as dt
 
 import pytest
 import sqlalchemy as sa
 from sqlalchemy import orm
 
 from pragmatic_ddd import AggregateRoot, DomainEvent
-from pragmatic_ddd_app import Application
+from pragmatic_ddd_app import Application, Retry
 from pragmatic_ddd_sqlalchemy import Versioned
 from tests.support.databases import own_database
 
 FAST_RETRIES = {"outbox.backoff-base": "10ms", "outbox.poll-interval": "50ms"}
+QUICK_RETRY = Retry(first_delay=dt.timedelta(milliseconds=1))
 ASYNC_DRIVERS = [
     "sqlite+aiosqlite",
     pytest.param("postgresql+asyncpg", marks=pytest.mark.service("postgresql")),

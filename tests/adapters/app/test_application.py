@@ -1,6 +1,7 @@
 """``Application`` on a sync engine: delivery, subscribers, roles and its life cycle."""
 
 import asyncio
+import collections
 import datetime as dt
 import signal
 import subprocess
@@ -13,6 +14,7 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 
 from pragmatic_ddd import AggregateRoot
+from pragmatic_ddd.application.consumer import BrokerAdapter, BrokerAdapterConfig
 from pragmatic_ddd.application.event_origin import origin_of
 from pragmatic_ddd.errors import (
     AggregateNotFoundError,
@@ -22,7 +24,7 @@ from pragmatic_ddd.errors import (
     OutboxStoreError,
 )
 from pragmatic_ddd.ports import IUnitOfWork
-from pragmatic_ddd_local import CountingMetrics, InMemoryEventManager
+from pragmatic_ddd_local import CountingMetrics
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_sqlalchemy import (
     SqlAlchemyOutboxStore,
@@ -31,6 +33,7 @@ from pragmatic_ddd_sqlalchemy import (
     outbox_table,
 )
 from tests.adapters.app.shop import (
+    QUICK_RETRY,
     Order,
     OrderEvent,
     Paid,
@@ -39,9 +42,9 @@ from tests.adapters.app.shop import (
     an_app,
     column,
     database,
-    plain_app,
 )
 from tests.support import servers
+from tests.support.custom_broker import CustomBroker, custom_broker
 from tests.support.script import child_environment
 from tests.support.tcp_gate import TcpGate
 from tests.support.waiting import eventually
@@ -88,11 +91,10 @@ def test_a_commit_is_published_without_waiting_for_a_poll(engine):
     assert [getattr(event, "cents", None) for event in seen] == [1, 2, None]
 
 
-@pytest.mark.parametrize("inbox", [True, "watermark"])
-def test_an_inbox_handler_takes_effect_once_despite_a_failure_and_a_duplicate(engine, inbox):
-    app, calls = plain_app(engine, detect_gaps=[Order]), []
+def test_a_handler_takes_effect_once_despite_a_failure_and_a_duplicate(engine):
+    app, calls = an_app(engine), []
 
-    @app.subscriber("packing", inbox=inbox)
+    @app.subscriber("packing", retry=QUICK_RETRY)
     def pack(event: Paid, session: orm.Session):
         calls.append(event.cents)
         session.add(Parcel(order_id=1, cents=event.cents))
@@ -111,9 +113,9 @@ def test_an_inbox_handler_takes_effect_once_despite_a_failure_and_a_duplicate(en
 
 
 def test_a_handler_that_asks_for_a_unit_of_work_can_raise_further_events(engine):
-    app, seen = plain_app(engine), []
+    app, seen = an_app(engine), []
 
-    @app.subscriber("shipping", inbox=True)
+    @app.subscriber("shipping")
     def ship(event: "Paid", work: "IUnitOfWork"):
         work.get(Order, int(event.aggregate_id)).ship()
 
@@ -202,15 +204,17 @@ def test_the_running_application_publishes_although_another_was_created_before_i
 
 
 def test_ports_are_replaced_by_arguments(tmp_path):
-    engine, metrics, managers = create_sqlite_engine(tmp_path / "a.db"), CountingMetrics(), []
+    engine, metrics, sent = create_sqlite_engine(tmp_path / "a.db"), CountingMetrics(), []
     metadata = sa.MetaData()
     store = SqlAlchemyOutboxStore(engine, outbox_table(metadata, "own_outbox"))
 
-    def manager(serializer):
-        managers.append(InMemoryEventManager(serializer))
-        return managers[-1]
+    class RecordingBroker(CustomBroker):
+        def _send(self, message, topic, addressee):
+            sent.append(message.event_type)
+            return super()._send(message, topic, addressee)
 
-    app = plain_app(engine, metadata=metadata, store=store, metrics=metrics, event_manager=manager)
+    manager = custom_broker("shop", RecordingBroker)
+    app = an_app(engine, metadata=metadata, store=store, metrics=metrics, event_manager=manager)
     metadata.create_all(engine)
     Order.__table__.create(engine)
     with app:
@@ -219,14 +223,14 @@ def test_ports_are_replaced_by_arguments(tmp_path):
 
     assert column(engine, "SELECT status FROM own_outbox") == ["SENT"]
     assert "outbox_message" not in metadata.tables
-    assert (len(managers[-1].published), metrics.count("published")) == (1, 1)
+    assert (sent, metrics.count("published")) == ([Paid.event_type], 1)
     engine.dispose()
 
 
 def test_an_event_that_is_not_listed_is_rejected_before_the_commit(engine):
     an_app(engine, events=[Paid])
 
-    with pytest.raises(EventSerializationError, match=r"add Shipped to Application\(events="):
+    with pytest.raises(EventSerializationError, match=r"add Shipped to .*events="):
         commit(engine, Order(id=1).ship())
 
     assert column(engine, "SELECT id FROM orders") == []
@@ -242,13 +246,10 @@ def test_an_event_too_large_for_the_broker_is_rejected_before_the_commit(engine)
     assert column(engine, "SELECT id FROM orders") == [2]
 
 
-@pytest.mark.parametrize(
-    ("table", "inbox"),
-    [("outbox_message", False), ("inbox_message", True), ("inbox_watermark", "watermark")],
-)
-def test_a_missing_table_stops_the_start(engine, table, inbox):
-    app = plain_app(engine)
-    app.subscriber("packing", event_type=Paid, inbox=inbox)(lambda *_: None)
+@pytest.mark.parametrize("table", ["outbox_message", "durable_delivery", "durable_timer"])
+def test_a_missing_table_stops_the_start(engine, table):
+    app = an_app(engine)
+    app.subscriber("packing", event_type=Paid)(lambda *_: None)
     with engine.begin() as connection:
         connection.exec_driver_sql(f"DROP TABLE {table}")
 
@@ -293,12 +294,12 @@ def test_run_works_until_sigterm(engine, tmp_path):
 
 
 @pytest.mark.extended
-def test_the_relay_command_takes_an_application(engine, tmp_path):
+def test_the_run_command_takes_an_application(engine, tmp_path):
     an_app(engine, roles=[])
     commit(engine, Order(id=1).pay(7))
 
     done = subprocess.run(
-        [sys.executable, "-m", "pragmatic_ddd_relay", "run", "--once", "--app", f"{_WORKER}:app"],
+        [sys.executable, "-m", "pragmatic_ddd_cli", "run", "--once", "--app", f"{_WORKER}:app"],
         cwd=tmp_path,
         env=child_environment(),
         capture_output=True,
@@ -310,9 +311,38 @@ def test_the_relay_command_takes_an_application(engine, tmp_path):
     assert (done.stdout, done.returncode) == ("paid 7\n", 0), done.stderr
 
 
+class LoopbackAdapter(BrokerAdapter):
+    """A program's own adapter, which receives the messages that it has sent."""
+
+    config_prefix = "loopback"
+
+    def __init__(self, serializer):
+        super().__init__(serializer, BrokerAdapterConfig())
+        self.messages = collections.deque()
+
+    def connect(self): ...
+
+    def disconnect(self): ...
+
+    def send(self, topic, partition, message):
+        self.messages.append(message)
+        return topic
+
+    def receive(self, topic, partition, group):
+        return [self.messages[0]] if self.messages else []
+
+    def acknowledge(self, message):
+        self.messages.popleft()
+
+    def has_topic(self, topic):
+        return True
+
+    def create_topic(self, topic): ...
+
+
 def test_a_failed_start_can_be_repeated_with_an_event_manager_instance(engine):
-    manager = InMemoryEventManager(OrjsonEventSerializer(EventTypeRegistry(Paid, Shipped)))
-    app = plain_app(engine, event_manager=manager)
+    manager = LoopbackAdapter(OrjsonEventSerializer(EventTypeRegistry(Paid, Shipped)))
+    app = an_app(engine, event_manager=manager, topic="shop")
     seen = recording(app)
     app.store.table.drop(engine)
     with pytest.raises(OutboxSchemaError):
@@ -338,9 +368,9 @@ def test_a_nested_block_leaves_the_application_running(engine):
 
 
 def test_a_subscriber_that_exits_does_not_stop_the_subscribers_loop(engine):
-    app, calls = plain_app(engine), []
+    app, calls = an_app(engine), []
 
-    @app.subscriber("record")
+    @app.subscriber("record", retry=QUICK_RETRY)
     async def record(event: Paid):
         calls.append(asyncio.get_running_loop())
         if len(calls) == 1:
@@ -367,7 +397,7 @@ def test_a_topic_without_a_broker_fails_the_start_or_warns_if_there_are_subscrib
 def test_the_start_warns_of_arguments_that_a_custom_event_manager_ignores(
     engine, caplog, arguments
 ):
-    with plain_app(engine, event_manager=InMemoryEventManager, **arguments):
+    with an_app(engine, event_manager=custom_broker("shop"), **arguments):
         assert ("topic and group have no effect" in caplog.text) == bool(arguments)
 
 
@@ -382,9 +412,9 @@ def test_the_start_fails_if_the_database_never_responds():
 
 
 def test_a_failed_subscriber_is_logged_with_its_traceback(engine, caplog):
-    app, failures = plain_app(engine), [KeyError("k")]
+    app, failures = an_app(engine), [KeyError("k")]
 
-    @app.subscriber("packing")
+    @app.subscriber("packing", retry=QUICK_RETRY)
     def pack(event: Paid):
         if failures:
             raise failures.pop()
@@ -393,7 +423,7 @@ def test_a_failed_subscriber_is_logged_with_its_traceback(engine, caplog):
         commit(engine, Order(id=1).pay(1))
         assert app.wait_until_idle()
 
-    assert "was not delivered in-process: packing: failed, KeyError" in caplog.text
+    assert "subscriber 'packing' failed and will retry" in caplog.text
     assert "raise failures.pop()" in caplog.text
 
 

@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import contextvars
-import datetime as dt
 import gc
 import itertools
 import threading
@@ -20,6 +19,7 @@ from pragmatic_ddd_app import AsyncUnitOfWork
 from tests.adapters.app.shop import (
     ASYNC_DRIVERS,
     FAST_RETRIES,
+    QUICK_RETRY,
     Order,
     Paid,
     Parcel,
@@ -27,8 +27,8 @@ from tests.adapters.app.shop import (
     an_app,
     column,
     database,
-    plain_app,
 )
+from tests.support.custom_broker import custom_broker
 from tests.support.tcp_gate import TcpGate
 from tests.support.waiting import eventually
 
@@ -64,9 +64,9 @@ async def idle(app):
 
 
 @pytest.mark.parametrize("driver", ASYNC_DRIVERS)
-def test_both_inboxes_apply_each_event_once_and_in_order_on_the_loop(engine, observer):
+def test_each_event_is_applied_once_and_in_order_on_the_loop(engine, observer):
     app, loops, failures, shipped = (
-        plain_app(engine, detect_gaps=[Order]),
+        an_app(engine),
         set(),
         [TimeoutError],
         [],
@@ -76,7 +76,7 @@ def test_both_inboxes_apply_each_event_once_and_in_order_on_the_loop(engine, obs
         loops.add(asyncio.get_running_loop())
         return event.cents == 4
 
-    @app.subscriber("packing", inbox="watermark")
+    @app.subscriber("packing", retry=QUICK_RETRY)
     async def pack(event: Paid | Shipped, session: AsyncSession):
         loops.add(asyncio.get_running_loop())
         session.add(Parcel(order_id=int(event.aggregate_id), cents=getattr(event, "cents", -1)))
@@ -84,7 +84,7 @@ def test_both_inboxes_apply_each_event_once_and_in_order_on_the_loop(engine, obs
         if failures:
             raise failures.pop()
 
-    @app.subscriber("shipping", inbox=True, condition=is_wanted)
+    @app.subscriber("shipping", condition=is_wanted)
     async def ship(event: Paid, work: AsyncUnitOfWork):
         (await work.get(Order, int(event.aggregate_id))).ship()
 
@@ -116,7 +116,7 @@ def test_both_inboxes_apply_each_event_once_and_in_order_on_the_loop(engine, obs
             observer, f"SELECT cents FROM parcels WHERE order_id = {order_id} ORDER BY id"
         )
         assert applied == [0, 1, 2, 3, 4, -1]
-    assert shipped == [False] * 6  # it has no inbox, and it does not run on the loop
+    assert shipped == [False] * 3  # a plain function does not run on the loop
 
 
 @types.coroutine
@@ -222,13 +222,14 @@ def test_the_unit_of_work_raises_the_errors_of_the_sync_one(engine):
 
 
 def test_the_relay_works_while_the_application_loop_is_blocked(engine):
-    app, seen = plain_app(engine), []
+    app, seen = an_app(engine), []
     app.subscriber("record", event_type=Paid)(seen.append)
 
     async def main():
         async with app.lifespan():
             await place(app, Order(id=1).pay(1))
             eventually(lambda: app.store.backlog().pending + app.store.backlog().processing == 0)
+            eventually(lambda: seen)
             with pytest.raises(RuntimeError, match="to_thread"):
                 app.wait_until_idle()
 
@@ -238,19 +239,22 @@ def test_the_relay_works_while_the_application_loop_is_blocked(engine):
 
 
 def test_the_shutdown_lets_a_running_subscriber_finish_and_the_next_loop_starts_again(engine):
-    app, finished = plain_app(engine), []
+    app, finished = an_app(engine), []
 
-    @app.subscriber("slow", inbox=True)
+    @app.subscriber("slow")
     async def slow(event: Paid, session: AsyncSession):
+        started.set()
         await stopping.wait()
         finished.append((await session.get_one(Order, event.cents)).id)
 
     async def main(order_id):
         async with app.lifespan():
             await place(app, Order(id=order_id).pay(order_id))
-            asyncio.get_running_loop().call_soon(stopping.set)
+            await asyncio.wait_for(started.wait(), 30)
+            asyncio.get_running_loop().call_later(0.1, stopping.set)
 
     for order_id in (1, 2):
+        started = asyncio.Event()
         stopping = asyncio.Event()
         asyncio.run(main(order_id))
 
@@ -286,8 +290,9 @@ def test_the_relay_recovers_when_its_connection_goes_silent_with_rows_locked(
             observer.url.set(drivername=driver, port=gate.port),
             connect_args=without_tls.get(driver.partition("+")[2], {}),
         )
-        # With durable subscribers, PostgreSQL would copy the row in one statement, without a claim.
-        app = plain_app(engine, settings=FAST_RETRIES | {"outbox.store-timeout": "2s"})
+        # Without a broker, PostgreSQL would copy the row in one statement, without a claim.
+        settings = FAST_RETRIES | {"outbox.store-timeout": "2s"}
+        app = an_app(engine, settings=settings, event_manager=custom_broker("shop"), roles="relay")
         # asyncpg prepares a statement first, so its rows are locked only at the next one.
         gate.drop_open_connections(at_request=b"gaps AS" if "asyncpg" in driver else b"AS expired")
 
@@ -310,25 +315,6 @@ def test_an_unreachable_database_is_an_outbox_store_error(driver, observer):
             asyncio.run(app.__aenter__())
         with pytest.raises(OutboxStoreError):
             asyncio.run(place(app, Order(id=1)))
-
-
-def test_purge_inbox_deletes_all_old_rows_with_either_engine(engine, observer):
-    app, table = plain_app(engine), Order.metadata.tables["inbox_message"]
-
-    def fill():
-        with observer.begin() as connection:
-            rows = [{"subscriber": "packing", "message_id": str(number)} for number in range(1001)]
-            connection.execute(table.insert().values(handled_at=sa.text("'2020-01-01'")), rows)
-
-    async def main():
-        async with app.lifespan():
-            return await app.purge_inbox(older_than=dt.timedelta(days=1))
-
-    fill()
-    assert asyncio.run(main()) == 1001
-    fill()
-    assert plain_app(observer).purge_inbox(older_than=dt.timedelta(days=36_500)) == 0
-    assert plain_app(observer).purge_inbox(older_than=dt.timedelta(days=1)) == 1001
 
 
 @pytest.fixture
@@ -369,10 +355,12 @@ def test_idle_connections_that_went_silent_block_neither_relay_nor_shutdown(driv
 
 
 def test_the_lifespan_shuts_down_completely_in_a_cancelled_anyio_scope(engine):
-    app, finished = plain_app(engine), []
+    app, finished = an_app(engine), []
+    started = asyncio.Event()
 
     @app.subscriber("slow")
     async def slow(event: Paid):
+        started.set()
         await asyncio.sleep(0.2)
         finished.append(event.cents)
 
@@ -380,6 +368,7 @@ def test_the_lifespan_shuts_down_completely_in_a_cancelled_anyio_scope(engine):
         with anyio.CancelScope() as scope:
             async with app.lifespan():
                 await place(app, Order(id=1).pay(1))
+                await asyncio.wait_for(started.wait(), 30)
                 scope.cancel()
         assert (finished, app.is_running) == ([1], False)
 

@@ -83,7 +83,9 @@ BY_TOTAL = EntityRule[Crate](RuleItem(HEAVY, lambda crate: crate.total <= 100))
 
 
 def new_app(engine, **arguments):
-    return Application(engine, metadata=Base.metadata, events=[Packed], roles=[], **arguments)
+    return Application.service(
+        "shop", engine, metadata=Base.metadata, events=[Packed], roles=[], **arguments
+    )
 
 
 @pytest.fixture

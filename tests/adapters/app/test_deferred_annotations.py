@@ -82,9 +82,8 @@ def test_a_saga_may_name_later_and_undefined_classes(engine):
     class Later(Paid, name="deferred.later"):
         pass
 
-    app = Application(
-        engine, metadata=Base.metadata, events=[Later], durable=True, sagas=[Checkout]
-    )
+    app = Application.service("shop", engine, metadata=Base.metadata, events=[Later])
+    app.saga(Checkout)
     Base.metadata.create_all(engine)
     with app:
         app.event_manager.publish(Later(aggregate_id="order", cents=1))

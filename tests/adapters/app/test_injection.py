@@ -20,9 +20,10 @@ from pragmatic_ddd import DomainError, IUnitOfWork
 from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError, SubscriptionError
 from pragmatic_ddd.ports import DryRunResult, IBroadcastMessenger
 from pragmatic_ddd_app import AsyncUnitOfWork, MessageContext
-from pragmatic_ddd_local import InMemoryBroadcastMessenger, InMemoryInbox
+from pragmatic_ddd_local import InMemoryBroadcastMessenger
 from pragmatic_ddd_sqlalchemy import Repository
 from tests.adapters.app.shop import (
+    QUICK_RETRY,
     Order,
     Paid,
     Parcel,
@@ -30,10 +31,8 @@ from tests.adapters.app.shop import (
     an_app,
     column,
     database,
-    plain_app,
 )
 
-with_and_without_inbox = pytest.mark.parametrize("inbox", [False, True])
 PAID = Paid(aggregate_id="1", cents=5)
 
 
@@ -119,11 +118,10 @@ def test_services_and_the_context_are_injected_and_defaults_are_kept(engine):
     assert seen == [(mailer, None, True, None)]
 
 
-@with_and_without_inbox
-def test_a_handler_and_its_services_share_a_transaction_that_a_failure_rolls_back(engine, inbox):
-    app = plain_app(engine, container=container_of(Parcels, Orders))
+def test_a_handler_and_its_services_share_a_transaction_that_a_failure_rolls_back(engine):
+    app = an_app(engine, container=container_of(Parcels, Orders))
 
-    @app.subscriber("pack", inbox=inbox)
+    @app.subscriber("pack", retry=QUICK_RETRY)
     def pack(
         event: Paid, session: orm.Session, parcels: Parcels, orders: Orders, context: MessageContext
     ):
@@ -142,11 +140,10 @@ def test_a_handler_and_its_services_share_a_transaction_that_a_failure_rolls_bac
     ]
 
 
-@with_and_without_inbox
-def test_an_async_handler_gets_its_session_class_and_one_transaction(engine, async_engine, inbox):
-    app = plain_app(async_engine, container=container_of(AsyncParcels))
+def test_an_async_handler_gets_its_session_class_and_one_transaction(engine, async_engine):
+    app = an_app(async_engine, container=container_of(AsyncParcels))
 
-    @app.subscriber("pack", inbox=inbox)
+    @app.subscriber("pack", retry=QUICK_RETRY)
     async def pack(
         event: Paid,
         session: SqlModelAsyncSession,
@@ -178,24 +175,24 @@ def test_a_service_alone_gives_the_handler_a_transaction(engine):
     assert column(engine, "SELECT cents FROM parcels") == [5]
 
 
-def test_without_an_inbox_a_handler_may_commit_its_unit_of_work(engine):
-    app = plain_app(engine)
+def test_with_allow_commit_a_handler_may_commit_its_unit_of_work(engine):
+    app = an_app(engine)
 
-    @app.subscriber("ship")
+    @app.subscriber("ship", allow_commit=True)
     def ship(event: Paid, work: IUnitOfWork):
         work.get(Order, 1).ship()
         work.commit()
 
     pay_and_deliver(app)
 
-    assert column(engine, "SELECT attempts FROM outbox_message") == [0, 0]
+    assert len(column(engine, "SELECT id FROM outbox_message")) == 2
+    assert column(engine, "SELECT attempts FROM durable_delivery WHERE status = 'DONE'") == [0]
 
 
-@with_and_without_inbox
-def test_a_handler_gets_its_session_class_with_the_options_of_the_service(engine, inbox):
-    app, seen = plain_app(engine, sessions=orm.sessionmaker(engine, info={"own": True})), []
+def test_a_handler_gets_its_session_class_with_the_options_of_the_service(engine):
+    app, seen = an_app(engine, sessions=orm.sessionmaker(engine, info={"own": True})), []
 
-    @app.subscriber("ship", inbox=inbox)
+    @app.subscriber("ship")
     def ship(event: Paid, session: sqlmodel.Session):
         session.exec(sqlmodel.select(Order)).one().ship()
         seen.append(session.info["own"])
@@ -206,24 +203,18 @@ def test_a_handler_gets_its_session_class_with_the_options_of_the_service(engine
     assert len(column(engine, "SELECT id FROM outbox_message")) == 2
 
 
-def test_a_session_class_with_its_own_arguments_needs_its_factory(engine, caplog):
+def test_a_session_class_with_its_own_arguments_needs_its_factory(engine):
     class TenantSession(orm.Session):
         def __init__(self, tenant, **options):
             super().__init__(**options)
 
-    def handle(event: Paid, session: TenantSession):
-        seen.append(isinstance(session, TenantSession))
+    app = an_app(engine)
 
-    seen, plain, released = [], plain_app(engine), plain_app(engine)
-    plain.subscriber("pack")(handle)
-    released.subscriber("pack", inbox=True)(handle)
+    @app.subscriber("pack")
+    def handle(event: Paid, session: TenantSession): ...
 
-    with pytest.raises(SubscriptionError, match=r"pass its factory as Application\(sessions"):
-        plain.start()
-    pay_and_deliver(released)
-
-    assert seen == [False]
-    assert "It gets the default session instead" in caplog.text
+    with pytest.raises(SubscriptionError, match=r"pass its factory as .*sessions="):
+        app.start()
 
 
 def test_a_session_factory_must_fit_the_engine(engine, async_engine):
@@ -292,22 +283,20 @@ def unannotated(event: Paid, mailer): ...
 def undefined(event: Paid, mailer: "Missing"): ...  # noqa: F821
 def wants_async(event: Paid, session: AsyncSession): ...
 async def async_with_session(event: Paid, session: orm.Session): ...
-def second_session(event: Paid, work, session: orm.Session): ...
 
 
 @pytest.mark.parametrize(
-    ("handler", "inbox", "problem"),
+    ("handler", "problem"),
     [
-        (unannotated, False, "'mailer' has no annotation"),
-        (undefined, False, "'Missing', which is undefined at run time"),
-        (wants_async, False, "'session' is asynchronous"),
-        (async_with_session, False, "needs an AsyncEngine"),
-        (second_session, InMemoryInbox(), "remove 'session'"),
+        (unannotated, "'mailer' has no annotation"),
+        (undefined, "'Missing', which is undefined at run time"),
+        (wants_async, "'session' is asynchronous"),
+        (async_with_session, "needs an AsyncEngine"),
     ],
 )
-def test_a_parameter_that_cannot_be_served_is_rejected_at_once(engine, handler, inbox, problem):
+def test_a_parameter_that_cannot_be_served_is_rejected_at_once(engine, handler, problem):
     with pytest.raises(SubscriptionError, match=problem):
-        plain_app(engine).subscriber("it", inbox=inbox)(handler)
+        an_app(engine).subscriber("it")(handler)
 
 
 def test_depends_as_a_default_gets_a_warning(engine, caplog):
@@ -336,9 +325,9 @@ def test_the_tester_overrides_a_service_inside_a_singleton_for_one_test(engine, 
 
 
 def test_writes_after_the_commit_of_the_unit_of_work_are_committed_too(engine, outbox_tester):
-    app = plain_app(engine)
+    app = an_app(engine)
 
-    @app.subscriber("pack")
+    @app.subscriber("pack", allow_commit=True)
     def pack(event: Paid, work: IUnitOfWork, session: orm.Session):
         work.commit()
         session.add(Parcel(order_id=1, cents=5))
@@ -349,9 +338,9 @@ def test_writes_after_the_commit_of_the_unit_of_work_are_committed_too(engine, o
 
 
 @pytest.mark.service("postgresql")
-def test_a_swallowed_database_error_fails_a_handler_without_an_inbox(tmp_path, outbox_tester):
+def test_a_swallowed_database_error_fails_the_handler(tmp_path, outbox_tester):
     with database("postgresql", tmp_path) as engine:
-        app = plain_app(engine)
+        app = an_app(engine)
 
         @app.subscriber("pack")
         def pack(event: Paid, session: orm.Session):
@@ -412,15 +401,14 @@ def test_a_service_gets_the_session_class_of_the_factory(engine, outbox_tester):
     for application in (plain, app):
         application.subscriber("pack")(handle)
 
-    with pytest.raises(SubscriptionError, match=r"its factory as Application\(sessions"):
+    with pytest.raises(SubscriptionError, match=r"its factory as .*sessions="):
         plain.start()
     outbox_tester(app).deliver(PAID)
 
     assert column(engine, "SELECT cents FROM parcels") == [5]
 
 
-@with_and_without_inbox
-def test_flask_sessions_need_middleware_for_the_application_context(engine, inbox):
+def test_flask_sessions_need_middleware_for_the_application_context(engine):
     web, db = flask.Flask(__name__), flask_sqlalchemy.SQLAlchemy()
     web.config["SQLALCHEMY_DATABASE_URI"] = engine.url
     web.config["SQLALCHEMY_ENGINE_OPTIONS"] = {"poolclass": sa.NullPool}
@@ -430,12 +418,12 @@ def test_flask_sessions_need_middleware_for_the_application_context(engine, inbo
         session.get_one(Order, 1).ship()
 
     with web.app_context():
-        plain = plain_app(db.engine, sessions=db.session)
-        plain.subscriber("ship", inbox=inbox)(ship)
+        plain = an_app(db.engine, sessions=db.session)
+        plain.subscriber("ship")(ship)
         with pytest.raises(SubscriptionError, match=r"middleware=.*app_context"), plain:
             pass
-        app = plain_app(db.engine, sessions=db.session, middleware=[lambda _: web.app_context()])
-        app.subscriber("ship", inbox=inbox)(ship)
+        app = an_app(db.engine, sessions=db.session, middleware=[lambda _: web.app_context()])
+        app.subscriber("ship")(ship)
         pay_and_deliver(app)
 
     assert len(column(engine, "SELECT id FROM outbox_message")) == 2
@@ -477,18 +465,6 @@ def test_the_tester_warns_of_an_override_that_no_handler_asks_for(engine, outbox
 
     with pytest.warns(RuntimeWarning, match="no handler asks for Parcels"):
         outbox.deliver()
-
-
-def test_a_service_or_the_context_in_place_of_the_inboxs_session_is_reported(engine, caplog):
-    def with_context(event: Paid, context: MessageContext): ...
-
-    app = plain_app(engine, container=container_of(Parcels))
-    with pytest.raises(SubscriptionError, match="move MessageContext after it"):
-        app.subscriber("it", inbox=True)(with_context)
-    app.subscriber("pack", inbox=True)(pack)
-
-    with app:
-        assert "'parcels' receives the session, not a Parcels" in caplog.text
 
 
 def test_a_repository_subclass_without_its_own_constructor_gets_advice(engine):

@@ -107,7 +107,9 @@ class LimitedTab(unmapped.Tab):
 
 
 def new_app(engine):
-    return Application(engine, metadata=sa.MetaData(), events=[Loaded, unmapped.Noted], roles=[])
+    return Application.service(
+        "shop", engine, metadata=sa.MetaData(), events=[Loaded, unmapped.Noted], roles=[]
+    )
 
 
 @pytest.fixture(scope="module", params=EVERY_DATABASE)
@@ -472,7 +474,7 @@ def test_a_mapping_that_cannot_be_protected_is_rejected(app, bases, expected):
 def test_a_handler_and_a_saga_leave_dead_letters(tmp_path):
     engine = sa.create_engine(f"sqlite:///{tmp_path}/vans.db", poolclass=sa.NullPool)
     metadata = sa.MetaData()
-    app = Application(engine, metadata=metadata, events=[Loaded], durable=True)
+    app = Application.service("shop", engine, metadata=metadata, events=[Loaded])
     retry = Retry(give_up_on=[BrokenRuleAggregateError])
     app.saga(Tour, retry=retry)
 

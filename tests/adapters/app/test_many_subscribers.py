@@ -74,8 +74,8 @@ def test_declaring_and_starting_take_linear_time(tmp_path):
                 annotation = job.__name__ if number % 2 else job
                 router.subscriber(job.__name__, depends_on=["audit"])(handler_of(annotation))
             metadata = sa.MetaData()
-            app = Application(
-                engine, metadata=metadata, events=jobs, routers=[router], durable=True
+            app = Application.service(
+                "shop", engine, metadata=metadata, events=jobs, routers=[router]
             )
             metadata.create_all(engine)
             with app:

@@ -15,7 +15,7 @@ from pragmatic_ddd.application.message_context import current_cause, inherited_h
 from pragmatic_ddd.errors import ConfigurationError, InboxUnavailableError
 from pragmatic_ddd.ports import OutboxMessage
 from pragmatic_ddd_app import MessageContext, Router, record_event
-from tests.adapters.app.shop import Order, Paid, Shipped, an_app, column, database, plain_app
+from tests.adapters.app.shop import QUICK_RETRY, Order, Paid, Shipped, an_app, column, database
 from tests.adapters.app.test_injection import pay_and_deliver, pay_and_deliver_async
 
 tenant = contextvars.ContextVar("tenant", default="none")
@@ -61,24 +61,24 @@ def test_middleware_surrounds_the_handler_and_its_commit(
     steps = []
 
     def committed():
-        return len(column(engine, "SELECT * FROM inbox_message"))
+        return len(column(engine, "SELECT id FROM durable_delivery WHERE status = 'DONE'"))
 
     router = Router(middleware=[scoped("router", steps, is_async=False, on_exit=committed)])
     if is_handler_async:
 
-        @router.subscriber("ship", inbox=True)
+        @router.subscriber("ship")
         async def ship_async(event: Paid, session: AsyncSession):
             (await session.get_one(Order, 1)).ship()
             steps.append(tenant.get())
     else:
 
-        @router.subscriber("ship", inbox=True)
+        @router.subscriber("ship")
         def ship(event: Paid, session: orm.Session):
             session.get_one(Order, 1).ship()
             steps.append(tenant.get())
             assert threading.current_thread().name != "subscribers-loop"
 
-    app = plain_app(
+    app = an_app(
         async_engine if is_handler_async else engine,
         routers=[router],
         middleware=[scoped("app", steps, is_async=is_middleware_async)],
@@ -94,12 +94,12 @@ def test_middleware_surrounds_the_handler_and_its_commit(
 
 
 def test_a_timeout_in_middleware_cancels_an_async_handler(engine, async_engine):
-    app = plain_app(
+    app = an_app(
         async_engine,
         middleware=[lambda context: asyncio.timeout(0.2 if context.attempt == 1 else None)],
     )
 
-    @app.subscriber("ship", inbox=True)
+    @app.subscriber("ship", retry=QUICK_RETRY)
     async def ship(event: Paid, session: AsyncSession, context: MessageContext):
         (await session.get_one(Order, 1)).ship()
         await asyncio.sleep(3600 if context.attempt == 1 else 0)
@@ -200,9 +200,9 @@ def test_a_headers_function_that_replaces_the_correlation_id_gets_one_warning(
     def headers_with(correlation_id):
         return {"correlation-id": correlation_id} if correlation_id else {}
 
-    app = plain_app(engine, headers=lambda: headers_with(returned))
+    app = an_app(engine, headers=lambda: headers_with(returned))
 
-    @app.subscriber("ship", inbox=True)
+    @app.subscriber("ship")
     def ship(event: Paid, session: orm.Session):
         for order in Order(id=1), Order(id=2):
             session.add(order)
@@ -218,16 +218,16 @@ def test_a_headers_function_that_replaces_the_correlation_id_gets_one_warning(
 
 
 def test_an_async_chain_keeps_its_correlation_id_and_counts_dependent_attempts(async_engine):
-    app, seen = plain_app(async_engine, settings={"event.local.retry-delay": "10ms"}), []
+    app, seen = an_app(async_engine), []
 
-    @app.subscriber("ship", inbox=True)
+    @app.subscriber("ship")
     async def ship(event: Paid, session: AsyncSession):
         seen.append(event.event_id)
         (await session.get_one(Order, 1)).ship()
 
     app.subscriber("first", event_type=Shipped)(lambda event: None)
 
-    @app.subscriber("track", depends_on=["first"])
+    @app.subscriber("track", depends_on=["first"], retry=QUICK_RETRY)
     async def track(event: Shipped, context: MessageContext):
         seen.append((context.correlation_id, context.causation_id, context.attempt))
         assert context.attempt == 2

@@ -98,7 +98,7 @@ def base():
 @pytest.fixture
 def new_app(request, tmp_path, base):
     def create(*events):
-        app = Application(engine, metadata=base.metadata, events=[Due, *events], durable=True)
+        app = Application.service("shop", engine, metadata=base.metadata, events=[Due, *events])
         base.metadata.create_all(engine)
         return app
 

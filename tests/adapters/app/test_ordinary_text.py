@@ -71,7 +71,7 @@ def url(request, tmp_path):
 def new_app(url):
     engine = sa.create_engine(url)
 
-    def create(router, **arguments):
+    def create(router):
         app = Application.service(
             "shop",
             engine,
@@ -80,7 +80,6 @@ def new_app(url):
             headers=lambda: {"tenant": tenant.get()},
             propagate=["tenant"],
             settings={"durable.poll-interval": "50ms", "outbox.poll-interval": "50ms"},
-            **arguments,
         )
         Base.metadata.create_all(engine)
         return app
@@ -94,7 +93,7 @@ def test_names_that_look_alike_stay_distinct_in_every_table(new_app):
     router = Router()
     seen = []
 
-    @router.subscriber("journal", inbox="watermark")
+    @router.subscriber("journal")
     def journal(event: Registered | Reminded, _: orm.Session) -> None:
         seen.append((event.event_type, event.aggregate_id))
 
@@ -104,7 +103,8 @@ def test_names_that_look_alike_stay_distinct_in_every_table(new_app):
 
     expected = [(kind.event_type, name) for kind in (Registered, Reminded) for name in LOOKALIKES]
     expected += [(name, f"{name}\u3000") for name in LOOKALIKES]
-    with new_app(router, sagas=[Onboarding]) as app:
+    router.saga(Onboarding)
+    with new_app(router) as app:
         app.execute(register_all)
         with app.session() as session, session.begin():
             for name in LOOKALIKES:

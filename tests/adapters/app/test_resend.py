@@ -32,11 +32,11 @@ def days_ago(days):
 class Service:
     """An application that is not running, whose rows a test writes directly."""
 
-    def __init__(self, engine, *, durable=True, **arguments):
+    def __init__(self, engine, *, has_subscriber=True, **arguments):
         self.metadata = sa.MetaData()
-        self.app = an_app(engine, metadata=self.metadata, durable=durable, **arguments)
+        self.app = an_app(engine, metadata=self.metadata, **arguments)
         self.metadata.create_all(engine)
-        if durable:
+        if has_subscriber:
             self.insert("durable_subscription")
 
     def insert(self, table_name, **values):
@@ -140,51 +140,8 @@ def test_an_earlier_resend_does_not_make_an_event_recent(engine, mode):
         service.resend(days=2)
 
 
-@pytest.mark.parametrize(("inbox", "expected"), [(True, "2 events"), ("watermark", "1 event")])
-def test_an_inbox_with_a_retention_is_checked_too(engine, inbox, expected):
-    settings = {"inbox.retention": "2d", "inbox.namespace": "shop"}
-    service = Service(engine, durable=False, settings=settings)
-    service.app.subscriber("billing", event_type=Paid, inbox=inbox)(lambda *_: None)
-    service.sent("versioned", 3)
-    service.sent("unversioned", 3, aggregate_version=None)
-    service.sent("handled late", 3)
-    service.insert("inbox_message", subscriber="namespace:shop:billing", message_id="handled late")
-    service.sent("recent", 1)
-
-    with pytest.raises(ConfigurationError, match=f"{expected} .*inbox.retention"):
-        service.resend()
-
-
-@on_every_database
-def test_the_inbox_of_a_durable_subscriber_covers_the_events_that_it_has_recorded(engine):
-    service = Service(engine, settings={"inbox.namespace": "shop"})
-    service.app.subscriber("billing", event_type=Paid, inbox="watermark")(lambda *_: None)
-    recorded = {"subscriber": "namespace:shop:billing", "handled_at": days_ago(8)}
-    service.sent("before the inbox was added", 20, aggregate_type="order")
-    service.sent("unversioned", 8, aggregate_version=None)
-    service.insert("inbox_message", message_id="unversioned", **recorded)
-    service.sent("versioned", 8, aggregate_type="order", aggregate_id="1")
-    service.insert("inbox_watermark", aggregate_type="order", aggregate_id="1", **recorded)
-
-    with pytest.raises(ConfigurationError, match="may handle 1 event "):
-        service.resend()
-    assert service.resend(days=9) == 2
-
-
-def test_a_durable_subscriber_with_an_inbox_has_the_longer_of_both_retentions(engine):
-    service = Service(engine, settings={"inbox.retention": "10d"})
-    service.app.subscriber("billing", event_type=Paid, inbox=True)(lambda *_: None)
-    for message_id, days in {"expired": 11, "kept": 8}.items():
-        service.sent(message_id, days)
-        service.insert("inbox_message", message_id=message_id, handled_at=days_ago(days))
-
-    with pytest.raises(ConfigurationError, match="may handle 1 event "):
-        service.resend()
-    assert service.resend(days=9) == 1
-
-
 def test_consumers_in_other_databases_cause_only_a_warning(engine, caplog):
-    service = Service(engine, durable=False)
+    service = Service(engine, has_subscriber=False)
     service.sent("old", 8)
     service.sent("recent", 6)
 

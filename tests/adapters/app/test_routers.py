@@ -9,7 +9,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_app import MessageContext, Router
-from tests.adapters.app.shop import Order, Paid, Shipped, an_app, database, plain_app
+from tests.adapters.app.shop import QUICK_RETRY, Order, Paid, Shipped, an_app, database
 from tests.support import servers
 from tests.support.waiting import eventually
 
@@ -49,7 +49,7 @@ def test_a_late_mistake_on_a_router_fails_every_start(engine):
     router.subscriber("tracking", event_type=Shipped)(lambda event: None)
 
     for _ in range(2):
-        with pytest.raises(SubscriptionError, match=r"add Shipped to Application\(events"):
+        with pytest.raises(SubscriptionError, match=r"add Shipped to .*events="):
             app.start()
 
 
@@ -88,17 +88,16 @@ def name():
 def test_a_subscriber_consumes_another_topic_and_sees_its_attempts(engine, name, caplog):
     caplog.set_level(logging.INFO)
     broker, theirs, seen = servers.redis_url(), f"{name}-payments", []
-    publisher = plain_app(engine, broker=broker, topic=theirs, roles="write")
-    consumer = plain_app(
+    publisher = an_app(engine, broker=broker, topic=theirs, roles="write")
+    consumer = an_app(
         sa.create_engine(engine.url, poolclass=sa.NullPool),
         broker=broker,
         topic=name,
         group=name,
         roles="consume",
-        settings={"redis.retry-backoff-base": "10ms"},
     )
 
-    @consumer.subscriber("receipt", topic=theirs)
+    @consumer.subscriber("receipt", topic=theirs, retry=QUICK_RETRY)
     def receipt(event: Paid, context: MessageContext):
         seen.append((context.topic, context.subscriber, context.attempt))
         assert context.attempt == 2
@@ -109,7 +108,7 @@ def test_a_subscriber_consumes_another_topic_and_sees_its_attempts(engine, name,
         (lag,) = [result for result in consumer.run_checks() if result.check == "consumer-lag"]
 
     assert seen == [(theirs, "receipt", 1), (theirs, "receipt", 2)]
-    assert f"subscriber 'receipt' handles app.order.paid from {theirs}" in caplog.messages
+    assert f"subscriber 'receipt' handles app.order.paid from {theirs} with" in caplog.text
     assert [topic_lag.topic for topic_lag in lag.topics] == [theirs]
     with redis.Redis.from_url(broker) as client:
         assert not client.exists(name)

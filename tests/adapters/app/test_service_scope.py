@@ -187,12 +187,11 @@ def test_a_singleton_that_keeps_a_repository_indirectly_is_rejected(app, contain
         pass
 
 
-@pytest.mark.parametrize("durable", [False, True])
-def test_a_singleton_with_its_own_session_causes_a_warning(app, container, caplog, durable):
+def test_a_singleton_with_its_own_session_causes_a_warning(app, container, caplog):
     container.register(orm.Session, instance=orm.Session())
     container.register(Parcels, scope=punq.Scope.singleton).resolve(Parcels)
     metadata = sa.MetaData()
-    app = an_app(app.engine, metadata=metadata, container=container, durable=durable)
+    app = an_app(app.engine, metadata=metadata, container=container)
     metadata.create_all(app.engine)
     subscribe(app, container, Packing)
 

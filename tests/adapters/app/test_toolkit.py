@@ -46,6 +46,7 @@ from pragmatic_ddd_sqlalchemy import (
 )
 from tests.adapters.app.shop import (
     ASYNC_DRIVERS,
+    QUICK_RETRY,
     Order,
     Paid,
     Parcel,
@@ -53,7 +54,6 @@ from tests.adapters.app.shop import (
     an_app,
     column,
     database,
-    plain_app,
 )
 from tests.support.databases import EVERY_DATABASE
 
@@ -137,10 +137,10 @@ def pay(cents):
 
 
 def stored(observer):
-    """Return the orders' amounts, the number of events, and the number of inbox rows."""
+    """Return the orders' amounts, the number of events, and the number of handled deliveries."""
     events = column(observer, "SELECT event_type FROM outbox_message")
-    inbox = column(observer, "SELECT 1 FROM inbox_message")
-    return column(observer, "SELECT cents FROM orders ORDER BY id"), len(events), len(inbox)
+    handled = column(observer, "SELECT 1 FROM durable_delivery WHERE status = 'DONE'")
+    return column(observer, "SELECT cents FROM orders ORDER BY id"), len(events), len(handled)
 
 
 @pytest.mark.parametrize("driver", ONE_DRIVER_PER_DATABASE)
@@ -194,9 +194,9 @@ def test_a_cancelled_command_stores_nothing_and_releases_its_connection(
 @pytest.mark.parametrize("driver", EVERY_DATABASE)
 @pytest.mark.parametrize("kind", [orm.Session, SqlAlchemyUnitOfWork])
 def test_commands_join_a_handler_and_only_failed_ones_are_rolled_back(observer, kind):
-    app, results = plain_app(observer), []
+    app, results = an_app(observer), []
 
-    @app.subscriber("joining", inbox=True, condition=lambda event: event.note == "start")
+    @app.subscriber("joining", condition=lambda event: event.note == "start")
     def handle(event: Paid, given: kind):
         commands, session = commands_in(given), getattr(given, "session", given)
         session.add(Parcel(order_id=1, cents=1))
@@ -215,20 +215,20 @@ def test_commands_join_a_handler_and_only_failed_ones_are_rolled_back(observer, 
 
     assert [type(result) for result in results] == [bool, BrokenRuleAggregateError]
     assert results[0]
-    assert stored(observer) == ([20, 7], 2, 1)
+    assert stored(observer) == ([20, 7], 2, 3)
     assert column(observer, "SELECT cents FROM parcels") == [1]
 
 
 @pytest.mark.parametrize("driver", ONE_DRIVER_PER_DATABASE)
 @pytest.mark.parametrize("kind", [AsyncSession, AsyncUnitOfWork])
 def test_an_async_handler_can_read_its_objects_after_a_rolled_back_command(engine, observer, kind):
-    app, seen = plain_app(engine), []
+    app, seen = an_app(engine), []
 
     def fill(cart):
         cart.items[0].count = 5
         cart.items.append(Item(count=2))
 
-    @app.subscriber("joining", inbox=True, condition=lambda event: event.note == "start")
+    @app.subscriber("joining", condition=lambda event: event.note == "start")
     async def handle(event: Paid, given: kind):
         commands = commands_in(given)
         order, cart = (await given.get(Order, 1)).pay(20), await given.get(Cart, 1)
@@ -246,17 +246,14 @@ def test_an_async_handler_can_read_its_objects_after_a_rolled_back_command(engin
 
     run(app, main)
     assert seen == [(20, [1])]
-    assert stored(observer) == ([25], 2, 1)
+    assert stored(observer) == ([25], 2, 3)
     assert column(observer, "SELECT count FROM items") == [1]
 
 
-@pytest.mark.parametrize("inbox", [False, True])
-def test_an_executor_that_would_end_a_handlers_transaction_names_the_fix(
-    observer, outbox_tester, inbox
-):
-    app = plain_app(observer)
+def test_an_executor_that_would_end_a_handlers_transaction_names_the_fix(observer, outbox_tester):
+    app = an_app(observer)
 
-    @app.subscriber("own-executor", inbox=inbox)
+    @app.subscriber("own-executor")
     def handle(event: Shipped, work: SqlAlchemyUnitOfWork):
         work.session.add(Parcel(order_id=1, cents=1))
         for factory in (lambda: work, lambda: work.session, lambda: type(work)(work.session)):
@@ -517,9 +514,9 @@ def test_a_command_can_time_out_while_it_waits_for_a_row_lock(engine, observer, 
 
 @pytest.mark.parametrize("driver", EVERY_DATABASE)
 def test_a_handler_that_fails_after_its_commands_stores_them_once_on_its_retry(observer):
-    app, attempts = plain_app(observer), []
+    app, attempts = an_app(observer), []
 
-    @app.subscriber("joining", inbox=True)
+    @app.subscriber("joining", retry=QUICK_RETRY)
     def handle(event: Shipped, session: orm.Session):
         attempts.append(session.get(Order, 1).cents)
         commands_in(session).execute(load, pay(20), rule=RAISES)

@@ -100,8 +100,8 @@ class AsyncTabs:
 
 
 def new_app(engine, **arguments):
-    return Application(
-        engine, metadata=metadata, events=[Noted, Opened], durable=True, strict=True, **arguments
+    return Application.service(
+        "shop", engine, metadata=metadata, events=[Noted, Opened], **arguments
     )
 
 

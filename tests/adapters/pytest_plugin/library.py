@@ -51,7 +51,7 @@ class Recall(Base, Versioned, Saga, name="tester.recall"):
 
 def an_app(engine, **options):
     events = [Due, Returned, Overdue, Fined]
-    return Application(engine, metadata=Base.metadata, events=events, durable=True, **options)
+    return Application.service("shop", engine, metadata=Base.metadata, events=events, **options)
 
 
 def lend(app, loan_id="a", **when):

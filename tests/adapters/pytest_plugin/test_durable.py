@@ -78,7 +78,7 @@ def outbox(app, rolls_back, outbox_tester):
 
 
 def an_app(engine, **options):
-    return Application(engine, metadata=_METADATA, events=EVENTS, **{"durable": True} | options)
+    return Application.service("shop", engine, metadata=_METADATA, events=EVENTS, **options)
 
 
 def durable_rows(connection):
@@ -293,10 +293,10 @@ def test_an_async_application_retries_on_the_tests_loop(app, database, rolls_bac
             runner.run(engine.dispose())
 
 
-def test_a_sync_test_runs_async_handlers_and_inboxes(app, outbox):
+def test_a_sync_test_runs_async_handlers(app, outbox):
     mailed = []
 
-    @app.subscriber("packing", inbox=True)
+    @app.subscriber("packing")
     def pack(event: OrderPaid, session: Session):
         session.add(a_packed_parcel(event))
 
@@ -336,14 +336,6 @@ def test_missing_tables_are_named(app, outbox_tester):
 
     with pytest.raises(OutboxStoreError, match="durable_ddl"):
         outbox_tester(app).deliver(paid())
-
-
-def test_assertions_on_failures_need_durable_subscribers(app, outbox_tester):
-    outbox = outbox_tester(an_app(app.engine, durable=False))
-
-    for use in (lambda: outbox.dead_letters, lambda: outbox.deliver(raise_errors=False)):
-        with pytest.raises(RuntimeError, match=r"needs durable=True"):
-            use()
 
 
 @with_and_without_rollback

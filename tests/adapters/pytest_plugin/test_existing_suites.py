@@ -59,8 +59,8 @@ def an_app(engine, handler=pack, subscriber_options=None, **options):
     router = Router()
     router.subscriber("packing", **subscriber_options or {})(handler)
     metadata = sa.MetaData()
-    app = Application(
-        engine, metadata=metadata, events=EVENTS, routers=[router], durable=True, **options
+    app = Application.service(
+        "shop", engine, metadata=metadata, events=EVENTS, routers=[router], **options
     )
     for name in ("orders", "parcels"):
         Base.metadata.tables[name].to_metadata(metadata)
@@ -113,7 +113,7 @@ def suite_engine(request, tmp_path):
 def test_the_application_moves_to_the_suites_engine_and_back(suite_engine):
     own_engine = sa.create_engine("postgresql+psycopg://", creator=never_connect)
     sessions = sessionmaker(own_engine)
-    app = an_app(own_engine, sessions=sessions, strict=True)
+    app = an_app(own_engine, sessions=sessions)
     create_tables(app, suite_engine)
 
     with suite_engine.connect() as connection:
@@ -167,8 +167,10 @@ def test_the_application_keeps_running_after_a_mistake(app, tmp_path):
             OutboxTester(app, engine=create_async_engine("sqlite+aiosqlite://"))
         with app.engine.connect() as connection, pytest.raises(ValueError, match="begin"):
             OutboxTester(app, connection=connection)
-        with app.engine.begin() as connection, pytest.raises(RuntimeError, match="cannot pause"):
-            OutboxTester(app, connection=connection)
+        with app.engine.begin() as connection:
+            connection.execute(Base.metadata.tables["orders"].delete())  # takes the write lock
+            with pytest.raises(RuntimeError, match="cannot pause"):
+                OutboxTester(app, connection=connection)
         other = sa.create_engine(f"sqlite:///{tmp_path}/other.db", poolclass=sa.NullPool)
         with other.begin() as connection, pytest.raises(ValueError, match="another engine"):
             OutboxTester(app, engine=app.engine, connection=connection)
@@ -290,7 +292,7 @@ def test_each_test_can_have_a_tester_inside_that_of_a_shared_client(file_engine)
 
 
 def test_only_a_writer_blocks_delivery_on_an_unprepared_engine(file_engine, outbox_tester):
-    app = an_app(file_engine, prepare_sqlite=False)
+    app = an_app(file_engine)
     create_tables(app, file_engine)
     outbox = outbox_tester(app)
     buy(file_engine)

@@ -61,8 +61,8 @@ def app(sent):
         sent.append(job.text)
 
     engine = sa.create_engine("sqlite://", poolclass=sa.StaticPool)
-    app = Application(
-        engine, metadata=Base.metadata, events=[Unhandled], routers=[router], durable=True
+    app = Application.service(
+        "shop", engine, metadata=Base.metadata, events=[Unhandled], routers=[router]
     )
     Base.metadata.create_all(engine)
     yield app

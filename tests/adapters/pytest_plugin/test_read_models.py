@@ -29,7 +29,7 @@ LABELS = sa.select(LINES.c.label).order_by(LINES.c.id)
 
 
 def an_app(engine):
-    return Application(engine, metadata=METADATA, events=[Step, Echo], durable=True, archive=True)
+    return Application.service("shop", engine, metadata=METADATA, events=[Step, Echo], archive=True)
 
 
 @pytest.fixture

@@ -40,7 +40,7 @@ def last_ids(engine):
 def app(request, tmp_path):
     with own_database(getattr(request, "param", "sqlite"), tmp_path) as url:
         engine = sa.create_engine(url, poolclass=sa.NullPool)
-        app = Application(engine, metadata=METADATA, events=[Placed])
+        app = Application.service("shop", engine, metadata=METADATA, events=[Placed])
         METADATA.create_all(engine)
         new_ids(engine).allocator.create("order", first=500)
         yield app
@@ -101,7 +101,7 @@ def test_async_ids_are_redirected(app, suite_engine, rolls_back):
         create_async_engine(engine.url.set(drivername="sqlite+aiosqlite"), poolclass=sa.NullPool)
         for engine in (app.engine, suite_engine)
     )
-    async_app = Application(own, metadata=METADATA, events=[Placed])
+    async_app = Application.service("shop", own, metadata=METADATA, events=[Placed])
     ids = new_ids(own)
 
     async def run():

@@ -136,7 +136,7 @@ def set_price(event: PriceSet, session: Session):
 
 
 def an_app(engine):
-    return Application(engine, metadata=Base.metadata, routers=[router], durable=True)
+    return Application.service("shop", engine, metadata=Base.metadata, routers=[router])
 
 
 @pytest.fixture
@@ -280,7 +280,7 @@ def test_the_commit_of_a_handler_is_checked_and_not_retried(app, is_joined):
 @pytest.mark.parametrize("is_joined", [False, True])
 async def test_an_async_commit_is_checked(app, is_joined):
     engine = create_async_engine(app.engine.url.set(drivername="sqlite+aiosqlite"))
-    async_app = Application(engine, metadata=Base.metadata, events=[PriceSet])
+    async_app = Application.service("shop", engine, metadata=Base.metadata, events=[PriceSet])
     async with contextlib.AsyncExitStack() as stack:
         stack.push_async_callback(engine.dispose)
         connection = None

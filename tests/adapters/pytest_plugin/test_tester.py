@@ -1,6 +1,7 @@
 """The ``outbox_tester`` fixture, on every database, with and without a rollback."""
 
 import contextlib
+import datetime as dt
 import socket
 import threading
 import traceback
@@ -12,8 +13,8 @@ from fastapi import FastAPI
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
-from pragmatic_ddd.errors import ConfigurationError, SubscriptionError, UnitOfWorkError
-from pragmatic_ddd.ports import Delivery
+from pragmatic_ddd.application.inbox import once
+from pragmatic_ddd.errors import SubscriptionError, UnitOfWorkError
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_pytest import assert_events
 from pragmatic_ddd_sqlalchemy import SqlAlchemyInbox
@@ -34,6 +35,7 @@ from tests.support.databases import EVERY_DATABASE, own_database
 with warnings.catch_warnings(action="ignore"):  # newer versions of Starlette prefer httpx2
     from fastapi.testclient import TestClient
 
+_SECOND = dt.timedelta(seconds=1)
 _MEMORY = {"poolclass": sa.StaticPool, "connect_args": {"check_same_thread": False}}
 _ASYNC_DRIVERS = {"sqlite": "aiosqlite", "postgresql": "asyncpg", "mysql": "asyncmy"}
 
@@ -74,9 +76,14 @@ def url(request, databases):
 
 
 @pytest.fixture
-def app(url):
+def prepare_sqlite():
+    return False
+
+
+@pytest.fixture
+def app(url, prepare_sqlite):
     engine = sa.create_engine(url) if url else sa.create_engine("sqlite://", **_MEMORY)
-    app = an_app(engine)
+    app = an_app(engine, prepare_sqlite=prepare_sqlite)
     if url is None:
         Base.metadata.create_all(engine)
     yield app
@@ -102,7 +109,7 @@ def outbox(app, rolls_back, outbox_tester):
 
 
 def an_app(engine, **options):
-    return Application(engine, metadata=Base.metadata, events=EVENTS, **options)
+    return Application.service("shop", engine, metadata=Base.metadata, events=EVENTS, **options)
 
 
 def an_async_app(url):
@@ -116,7 +123,7 @@ def an_async_app(url):
     async def is_first(event):
         return event.aggregate_id == "o-1"
 
-    @app.subscriber("packing", inbox=True, condition=is_first)
+    @app.subscriber("packing", condition=is_first)
     async def pack(event: OrderPaid, session: AsyncSession):
         session.add(a_packed_parcel(event))
         await session.flush()
@@ -147,16 +154,15 @@ def parcels(app):
         return list(session.scalars(PARCELS))
 
 
-def subscribe_packing(app, inbox=True):
-    @app.subscriber("packing", inbox=inbox)
+def subscribe_packing(app):
+    @app.subscriber("packing")
     def pack(event: OrderPaid, session: Session):
         session.add(a_packed_parcel(event))
 
 
 @with_and_without_rollback
-@pytest.mark.parametrize("inbox", [True, "watermark"])
-def test_events_and_their_consequences_are_delivered_in_order(app, outbox, inbox):
-    subscribe_packing(app, inbox)
+def test_events_and_their_consequences_are_delivered_in_order(app, outbox):
+    subscribe_packing(app)
     seen = []
     app.subscriber("log", event_type=OrderPaid | ParcelPacked)(seen.append)
     buy(app, "o-1")
@@ -170,7 +176,7 @@ def test_events_and_their_consequences_are_delivered_in_order(app, outbox, inbox
     delivered = outbox.deliver(duplicates=True)
 
     assert_events(delivered, [paid("o-1"), paid("o-2"), packed("o-1"), packed("o-2")])
-    assert seen == delivered * 2
+    assert seen == delivered
     assert outbox.committed() == delivered
     assert parcels(app) == ["o-1", "o-2"]
     assert outbox.pending() == outbox.deliver() == []
@@ -179,10 +185,10 @@ def test_events_and_their_consequences_are_delivered_in_order(app, outbox, inbox
 
 
 @with_and_without_rollback
-def test_a_failed_handler_is_rolled_back_and_its_event_stays_pending(app, outbox):
+def test_a_failed_handler_is_rolled_back_and_retried_after_its_backoff(app, outbox):
     errors = [KeyError("no box")]
 
-    @app.subscriber("packing", inbox=True)
+    @app.subscriber("packing")
     def pack(event: OrderPaid, session: Session):
         session.add(a_packed_parcel(event))
         session.flush()
@@ -191,12 +197,14 @@ def test_a_failed_handler_is_rolled_back_and_its_event_stays_pending(app, outbox
 
     buy(app)
 
-    with pytest.raises(KeyError, match="OrderPaid of 'o-1': packing: failed") as raised:
+    with pytest.raises(KeyError, match="OrderPaid of 'o-1': subscriber 'packing' failed") as raised:
         outbox.deliver()
 
     assert traceback.extract_tb(raised.tb)[-1].name == "pack"
     assert parcels(app) == []
-    assert_events(outbox.deliver(), [paid(), packed()])
+    assert outbox.deliver() == []
+    assert_events(outbox.advance(_SECOND), [packed()])
+    assert parcels(app) == ["o-1"]
 
 
 @in_memory
@@ -207,7 +215,7 @@ def test_conditions_dependencies_delays_and_async_handlers_apply(app, outbox):
         app.subscriber(name, event_type=OrderPaid, **options)(lambda _: calls.append(name))
 
     subscribe("last", depends_on=["delayed"])
-    subscribe("delayed", delivery=Delivery.DELAYED, depends_on=["first"])
+    subscribe("delayed", delay=_SECOND, depends_on=["first"])
     subscribe("never", condition=lambda event: event.cents > 500)
 
     @app.subscriber("first")
@@ -215,6 +223,8 @@ def test_conditions_dependencies_delays_and_async_handlers_apply(app, outbox):
         calls.append("first")
 
     assert_events(outbox.deliver(paid()), [paid()])
+    assert calls == ["first"]
+    outbox.advance(_SECOND)
     assert calls == ["first", "delayed", "last"]
 
 
@@ -289,13 +299,13 @@ def test_the_tables_may_be_dropped_before_the_tester_is_closed(app, outbox, outb
 
 
 @in_a_file
-def test_the_application_is_restored_and_its_inbox_rejects_an_outer_transaction(app, outbox_tester):
+def test_the_application_is_restored_and_an_inbox_rejects_an_outer_transaction(app, outbox_tester):
     with app.engine.connect() as connection, connection.begin():
         outbox_tester(app, connection=connection).close()
         inbox = SqlAlchemyInbox(
             lambda: Session(connection, join_transaction_mode="create_savepoint")
         )
-        subscribe_packing(app, inbox)
+        app.subscriber("packing", event_type=OrderPaid)(once(inbox, "packing", print))
 
         assert app.session().bind is app.engine
         assert app.session().info == {}
@@ -304,6 +314,7 @@ def test_the_application_is_restored_and_its_inbox_rejects_an_outer_transaction(
 
 
 @on_sqlite
+@pytest.mark.parametrize("prepare_sqlite", [True])  # so that a read takes the write lock
 def test_an_open_sqlite_transaction_is_reported_instead_of_awaited(app, outbox):
     subscribe_packing(app)
     with Session(app.engine) as session:
@@ -449,15 +460,6 @@ def test_the_lifespan_of_a_test_client_keeps_the_tests_data(app, outbox):
     outbox.deliver()
 
     assert parcels(app) == ["o-1"]
-
-
-def test_a_missing_group_fails_the_start_as_in_production(outbox_tester):
-    app = an_app(sa.create_engine("sqlite://"), broker="redis://127.0.0.1:63799", topic="shop")
-    subscribe_packing(app)
-    outbox_tester(app)
-
-    with pytest.raises(ConfigurationError, match="need a group"):
-        app.start()
 
 
 class IgnoresBind(Session):

@@ -165,9 +165,9 @@ def test_a_cycle_of_due_timers_is_reported(app, outbox, monkeypatch):
 
 def test_an_async_saga_with_a_broker_times_out(app, broker, outbox_tester):
     engine = create_async_engine(app.engine.url.set(drivername="sqlite+aiosqlite"))
-    outbox = outbox_tester(
-        an_app(engine, sagas=[Recall], broker=broker, topic="loans", group="library")
-    )
+    async_app = an_app(engine, broker=broker, topic="loans", group="library")
+    async_app.saga(Recall)
+    outbox = outbox_tester(async_app)
 
     async def scenario():
         try:

@@ -81,12 +81,12 @@ def book(event):
 
 def shop(broker="redis://127.0.0.1:63799", **options):
     names = {"topic": "shop", "group": "orders"} if broker else {}
-    app = Application(
+    app = Application.service(
+        "shop",
         sa.create_engine("sqlite:///missing/shop.db"),
         metadata=sa.MetaData(),
         events=[Placed, Overdue, Closed, Paid, Rated],
         broker=broker,
-        durable=True,
         **names | options,
     )
     app.saga(Checkout, topic={Overdue: None})

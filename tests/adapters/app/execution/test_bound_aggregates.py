@@ -68,7 +68,9 @@ def test_assigning_an_equal_value_can_lose_only_an_event(bank, function, expecte
     execute_bound(bank, partial, function)
 
     codes = [
-        record.pragmatic_ddd_code for record in caplog.records if record.name == bound.__name__
+        record.pragmatic_ddd_code
+        for record in caplog.records
+        if record.name == "pragmatic_ddd.app.execution.bound"
     ]
     assert codes == expected_codes
 

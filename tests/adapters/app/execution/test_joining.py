@@ -136,9 +136,9 @@ def test_a_retried_handler_applies_its_command_once(bank, url, mode):
 
 
 @sync_only
-@pytest.mark.parametrize("options", [{}, {"inbox": True}, {"inbox": True, "allow_commit": True}])
-def test_a_command_joins_a_handler_that_is_not_durable(bank, url, outbox_tester, options):
-    app = Bank(url, "sync", durable=False).app
+@pytest.mark.parametrize("options", [{}, {"allow_commit": True}])
+def test_a_command_joins_a_handler_that_takes_a_unit_of_work(bank, url, outbox_tester, options):
+    app = Bank(url, "sync").app
     failures = [LookupError()]
 
     @app.subscriber("match", condition=of_first_account, **options)

@@ -12,11 +12,10 @@ from pragmatic_ddd import AggregateRoot
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports import IUnitOfWork
 from pragmatic_ddd_app import Retry, Router
-from pragmatic_ddd_sqlalchemy import SqlAlchemyInbox, Versioned, inbox_table
+from pragmatic_ddd_sqlalchemy import Versioned
 from tests.support.durable.service import (
     MILLISECOND,
     PATIENCE,
-    Base,
     Echo,
     Note,
     Step,
@@ -24,7 +23,6 @@ from tests.support.durable.service import (
     notes,
     on_every_database,
     on_servers,
-    plain_app,
     publish,
     record,
     rows,
@@ -99,12 +97,11 @@ def collect_echoes(app):
 
 
 @on_every_database
-@pytest.mark.parametrize("inbox", [False, True])
-def test_commits_and_rollbacks_keep_writes_and_events_exactly_once(app, database, inbox):
+def test_commits_and_rollbacks_keep_writes_and_events_exactly_once(app, database):
     echoes = collect_echoes(app)
     seen_by_others = []
 
-    @app.subscriber("notes", allow_commit=True, inbox=inbox, retry=TWICE)
+    @app.subscriber("notes", allow_commit=True, retry=TWICE)
     def write(_: Step, session: orm.Session):
         session.add(Note(label="rolled back first"))
         session.flush()
@@ -335,20 +332,6 @@ def test_closing_the_session_fails_the_attempt(app, database, commits_again):
     assert "must not close its session" in last_error(database)
 
 
-def test_it_works_with_a_non_durable_inbox(new_engine, database):
-    app = plain_app(new_engine())
-
-    @app.subscriber("notes", allow_commit=True, inbox=True)
-    def write(event: Step, session: orm.Session):
-        create_note(session, event.label)
-
-    with app:
-        publish(app, "a1")
-        assert app.wait_until_idle(PATIENCE)
-
-    assert notes(database) == ["a1"]
-
-
 @pytest.mark.parametrize("method", ["commit", "rollback", "begin"])
 def test_the_error_without_the_option_names_it(app, database, method):
     @app.subscriber("notes", retry=ONCE)
@@ -367,25 +350,15 @@ def with_session(_: Step, session: orm.Session): ...
 def without_session(_: Step): ...
 
 
-@pytest.mark.parametrize(
-    ("durable", "handler", "message"),
-    [(True, without_session, "take it as a parameter"), (False, with_session, "durable=True")],
-)
-def test_it_is_rejected_where_it_would_guarantee_nothing(new_engine, durable, handler, message):
-    app = an_app(new_engine(), durable=durable)
-
+def test_it_is_rejected_where_it_would_guarantee_nothing(app):
     def declare_and_start():
-        app.subscriber("notes", allow_commit=True)(handler)
+        app.subscriber("notes", allow_commit=True)(without_session)
         app.start()
 
-    with pytest.raises(SubscriptionError, match=message):
+    with pytest.raises(SubscriptionError, match="take it as a parameter"):
         declare_and_start()
 
 
-def test_a_custom_inbox_and_other_values_are_rejected():
-    inbox = SqlAlchemyInbox(orm.sessionmaker(), inbox_table(Base.metadata))
-
-    with pytest.raises(SubscriptionError, match="remove allow_commit"):
-        Router().subscriber("notes", allow_commit=True, inbox=inbox)(with_session)
+def test_a_value_that_is_not_a_bool_is_rejected():
     with pytest.raises(SubscriptionError, match="True or False, got 'no'"):
         Router().subscriber("notes", allow_commit="no")(with_session)

@@ -27,7 +27,6 @@ from tests.support.durable.service import (
     an_app,
     notes,
     on_every_database,
-    plain_app,
     publish,
     record,
     states,
@@ -108,10 +107,8 @@ def test_an_undone_commit_is_logged(app, caplog, error, count):
     assert len(warnings_with(caplog, "allow_commit")) == count
 
 
-def test_an_undone_commit_is_logged_with_a_non_durable_inbox(new_engine, caplog):
-    app = plain_app(new_engine())
-
-    @app.subscriber("notes", allow_commit=True, inbox=True)
+def test_an_undone_commit_is_logged_by_a_running_application(app, caplog):
+    @app.subscriber("notes", allow_commit=True)
     def write(event: Step, session: orm.Session):
         create_note(session, event.label)
         raise ValueError
@@ -171,7 +168,7 @@ def test_reads_are_fresh_unless_a_level_is_chosen(new_engine, database, chosen, 
 def test_an_async_handler_reads_fresh_data(database):
     app = an_app(create_async_engine(database.url.set(drivername="mysql+aiomysql")))
 
-    @app.subscriber("notes", allow_commit=True, inbox=True, retry=ONCE)
+    @app.subscriber("notes", allow_commit=True, retry=ONCE)
     async def write(_: Step, session: AsyncSession):
         assert await session.run_sync(sees_concurrent_insert, database)
 

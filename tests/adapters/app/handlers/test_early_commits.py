@@ -9,7 +9,7 @@ from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from pragmatic_ddd.errors import OutboxStoreError, UnitOfWorkError
-from pragmatic_ddd.ports.deliveries import DeliveryResult, DeliveryStatus, OpenMark
+from pragmatic_ddd.ports.deliveries import DeliveryResult, DeliveryStatus
 from pragmatic_ddd_app import RetryLater
 from pragmatic_ddd_pytest import OutboxTester
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
@@ -64,7 +64,7 @@ def run(app, labels="a1"):
 
 
 @mainly_on_mariadb
-@pytest.mark.parametrize("options", [{}, {"inbox": True, "allow_commit": True}])
+@pytest.mark.parametrize("options", [{}, {"allow_commit": True}])
 def test_the_dead_letter_blocks_its_successors_and_can_be_replayed(app, database, options, caplog):
     calls = []
 
@@ -221,8 +221,7 @@ def test_the_late_commit_of_an_earlier_attempt_is_not_restored(app, database):
 
 
 def fail_with_open_marks(store, queue):
-    marks = [OpenMark(delivery) for delivery in queue.deliveries]
-    queue.result = DeliveryResult(status=DeliveryStatus.RETRYING, open_marks=marks)
+    queue.result = DeliveryResult(status=DeliveryStatus.RETRYING, open_marks=queue.deliveries)
     assert not store.release([queue])
 
 

@@ -8,23 +8,27 @@ import sys
 
 import pytest
 import sqlalchemy as sa
-from sqlalchemy.ext.asyncio import create_async_engine
+from sqlalchemy import orm
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from pragmatic_ddd.application.event_origin import origin_of
+from pragmatic_ddd.application.inbox import once
 from pragmatic_ddd.application.launch.main_loop import run_main
-from pragmatic_ddd_sqlalchemy import SqlAlchemyInbox
+from pragmatic_ddd_app import Retry
+from pragmatic_ddd_sqlalchemy import SqlAlchemyInbox, inbox_table
 from tests.adapters.app.shop import (
-    FAST_RETRIES,
+    QUICK_RETRY,
     Order,
     Paid,
     Shipped,
     an_app,
     column,
     database,
-    plain_app,
 )
+from tests.support.waiting import eventually
 
 _tenant = contextvars.ContextVar("tenant", default="none")
+_ONCE = Retry(attempts=1)
 _ERRORS = [
     SystemExit(2),
     KeyboardInterrupt(),
@@ -45,6 +49,12 @@ def as_async(engine):
     return create_async_engine(engine.url.set(drivername="sqlite+aiosqlite"))
 
 
+def an_inbox(app):
+    table = inbox_table(sa.MetaData())
+    table.create(app.engine)
+    return SqlAlchemyInbox(app.session, table)
+
+
 async def deliver(app, *orders):
     def store(session):
         session.add_all(orders)
@@ -63,19 +73,22 @@ async def deliver(app, *orders):
                 pass
 
 
-@pytest.mark.parametrize("place", ["handler", "condition", "inbox"])
+@pytest.mark.parametrize("place", ["handler", "condition", "transaction"])
 def test_any_exception_of_a_coroutine_is_an_ordinary_failure(engine, place):
-    settings = FAST_RETRIES | {"outbox.max-attempts": 1}
-    app = plain_app(as_async(engine) if place == "inbox" else engine, settings=settings)
+    app = an_app(as_async(engine) if place == "transaction" else engine)
 
-    async def fail(event, *_):
+    async def fail(event: Paid):
         await asyncio.sleep(0)
         raise _ERRORS[event.cents]
 
+    async def fail_in_transaction(event: Paid, session: AsyncSession):
+        await session.get(Order, event.cents)
+        await fail(event)
+
     if place == "condition":
-        app.subscriber("fail", event_type=Paid, condition=fail)(lambda _: None)
+        app.subscriber("fail", event_type=Paid, condition=fail, retry=_ONCE)(lambda _: None)
     else:
-        app.subscriber("fail", event_type=Paid, inbox=place == "inbox")(fail)
+        app.subscriber("fail", retry=_ONCE)(fail if place == "handler" else fail_in_transaction)
 
     # A stand-in for a server's handler: with Python's own, KeyboardInterrupt may be a real Ctrl-C.
     previous = signal.signal(signal.SIGINT, lambda *_: None)
@@ -84,21 +97,21 @@ def test_any_exception_of_a_coroutine_is_an_ordinary_failure(engine, place):
     finally:
         signal.signal(signal.SIGINT, previous)
 
-    query = "SELECT last_error FROM outbox_message WHERE status = 'FAILED' ORDER BY aggregate_id"
+    query = "SELECT last_error FROM durable_delivery WHERE status = 'FAILED' ORDER BY aggregate_id"
     for error, text in zip(_ERRORS, column(engine, query), strict=True):
         assert type(error).__name__ in text
-        assert "fail: failed" in text
+    assert column(engine, "SELECT attempts FROM durable_delivery") == [1] * len(_ERRORS)
 
 
 def test_exit_in_a_task_of_a_handler_does_not_stop_the_loop_of_run(engine):
-    app, calls = plain_app(engine), []
+    app, calls = an_app(engine), []
 
     async def convert():
         calls.append(None)
         if len(calls) == 1:
             sys.exit(2)
 
-    @app.subscriber("convert")
+    @app.subscriber("convert", retry=QUICK_RETRY)
     async def handle(_: Paid):
         await asyncio.gather(convert())
 
@@ -131,28 +144,27 @@ def test_signal_during_an_async_handler_still_stops_the_loop(engine, handler, ex
         original_pool.dispose()
 
 
-@pytest.mark.parametrize("kind", ["sync", "async", "async handler of a sync inbox"])
-@pytest.mark.parametrize("inbox", [True, "watermark"])
-def test_context_lasts_until_the_commit_and_does_not_reach_the_next_event(engine, kind, inbox):
-    app = plain_app(
+@pytest.mark.parametrize("kind", ["sync", "async", "once"])
+def test_context_lasts_until_the_commit_and_does_not_reach_the_next_event(engine, kind):
+    app = an_app(
         as_async(engine) if kind == "async" else engine,
         headers=lambda: {"tenant": _tenant.get()},
-        settings=FAST_RETRIES | {"event.local.workers": 1},
     )
     tenants = {}
 
-    def ship(event, session):
+    def ship(event: Paid, session: orm.Session):
         if event.note:
             _tenant.set(event.note)
         session.add(Order(id=event.cents).ship())
 
-    async def ship_async(event, session):
+    async def ship_async(event: Paid, session: AsyncSession):
         await asyncio.sleep(0)
         ship(event, session)
 
-    if kind == "async handler of a sync inbox":
-        inbox = SqlAlchemyInbox(app.session)
-    app.subscriber("ship", event_type=Paid, inbox=inbox)(ship if kind == "sync" else ship_async)
+    handler = ship_async if kind == "async" else ship
+    if kind == "once":
+        handler = once(an_inbox(app), "ship", ship)
+    app.subscriber("ship", event_type=Paid, concurrency=1)(handler)
 
     @app.subscriber("observe")
     def observe(event: Shipped):
@@ -163,29 +175,39 @@ def test_context_lasts_until_the_commit_and_does_not_reach_the_next_event(engine
     assert tenants == {"2": ("acme", "none"), "3": ("none", "none")}
 
 
-def test_async_condition_shares_its_context_with_the_handler_only(engine):
-    app, seen = plain_app(engine), []
+@pytest.mark.parametrize("is_handler_async", [False, True])
+@pytest.mark.parametrize("is_condition_async", [False, True])
+def test_a_condition_shares_its_context_with_the_handler_only(
+    engine, is_condition_async, is_handler_async
+):
+    app, seen = an_app(engine), []
 
-    async def set_tenant(event):
+    def set_tenant(event):
         if event.note:
             _tenant.set(event.note)
         return True
 
-    @app.subscriber("record", condition=set_tenant)
-    async def record(_: Paid):
+    async def set_tenant_async(event):
+        return set_tenant(event)
+
+    def record(_: Paid):
         seen.append(_tenant.get())
+
+    async def record_async(event: Paid):
+        record(event)
+
+    condition = set_tenant_async if is_condition_async else set_tenant
+    app.subscriber("record", condition=condition)(record_async if is_handler_async else record)
 
     asyncio.run(deliver(app, Order(id=1).pay(1, "acme").pay(2)))
 
     assert seen == ["acme", "none"]
 
 
-def test_inbox_outage_without_a_broker_uses_no_outbox_attempts(engine):
-    app, failures, handled = (
-        plain_app(engine, settings=FAST_RETRIES | {"outbox.max-attempts": 1}),
-        [],
-        [],
-    )
+def test_an_inbox_outage_uses_no_attempts(engine):
+    app = an_app(engine)
+    failures = []
+    handled = []
 
     @sa.event.listens_for(engine, "before_cursor_execute", retval=True)
     def hide_the_table(_connection, _cursor, statement, parameters, *_):
@@ -194,7 +216,11 @@ def test_inbox_outage_without_a_broker_uses_no_outbox_attempts(engine):
             statement = statement.replace("inbox_message", "missing_table")
         return statement, parameters
 
-    app.subscriber("ship", event_type=Paid, inbox=True)(lambda paid, _: handled.append(paid.cents))
-    asyncio.run(deliver(app, Order(id=1).pay(1).pay(2)))
+    handler = once(an_inbox(app), "ship", lambda paid, _: handled.append(paid.cents))
+    app.subscriber("ship", event_type=Paid, retry=_ONCE)(handler)
+    with app:
+        with app.session() as session, session.begin():
+            session.add(Order(id=1).pay(1).pay(2))
+        eventually(lambda: len(handled) == 2)
 
     assert (len(failures), handled) == (3, [1, 2])

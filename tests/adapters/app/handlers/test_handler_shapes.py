@@ -1,17 +1,12 @@
 """Handlers that are not plain annotated functions."""
 
 import functools
-from typing import Annotated, Any
 from unittest import mock
 
 import pytest
-import sqlalchemy as sa
-import sqlmodel
-from sqlalchemy import orm
-from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from pragmatic_ddd_local import InMemoryEventManager
-from tests.adapters.app.shop import Paid, database, plain_app
+from tests.adapters.app.shop import Paid, an_app, database
 
 PAID = Paid(aggregate_id="1", cents=5)
 
@@ -34,7 +29,6 @@ def with_options(record, event, session=None, *, mailer):
     record(event, session)
 
 
-@pytest.mark.parametrize("inbox", [False, True])
 @pytest.mark.parametrize(
     "shape",
     [
@@ -46,43 +40,30 @@ def with_options(record, event, session=None, *, mailer):
     ],
     ids=["object", "method", "partial", "mock", "varargs"],
 )
-def test_any_callable_gets_the_event_and_only_the_inbox_session(
-    engine, outbox_tester, shape, inbox
-):
-    app, seen = plain_app(engine), []
+def test_any_callable_gets_the_event_and_keeps_its_defaults(engine, outbox_tester, shape):
+    app, seen = an_app(engine), []
     handler = shape(lambda event, session=None: seen.append((event, session)))
-    app.subscriber("it", event_type=Paid, inbox=inbox)(handler)
+    app.subscriber("it", event_type=Paid)(handler)
 
     outbox_tester(app).deliver(PAID)
 
-    assert [(event, isinstance(argument, orm.Session)) for event, argument in seen] == [
-        (PAID, inbox)
-    ]
-
-
-@pytest.mark.parametrize(
-    "annotation",
-    [Any, int, list[int], "not.defined", AsyncSession | None, Annotated[Any, {}], sqlmodel.Session],
-    ids=str,
-)
-def test_the_inbox_passes_its_session_whatever_the_annotation(engine, outbox_tester, annotation):
-    url = engine.url.set(drivername="sqlite+aiosqlite")
-    app, seen = plain_app(create_async_engine(url, poolclass=sa.NullPool)), []
-
-    @app.subscriber("it", inbox=True)
-    async def handle(event: Paid, session: annotation):
-        seen.append(isinstance(session, AsyncSession))
-
-    outbox_tester(app).deliver(PAID)
-
-    assert seen == [True]
+    assert seen == [(PAID, None)]
 
 
 def test_the_startup_log_accepts_an_event_manager_with_its_own_topics_attribute(engine):
-    class Manager(InMemoryEventManager):
+    class Manager:
         topics = ("shop",)
+        intake_group = "shop"
 
-    app = plain_app(engine, event_manager=Manager)
+        def __init__(self, serializer):
+            self.wrapped = InMemoryEventManager(serializer)
+
+        def store_with(self, intake): ...
+
+        def __getattr__(self, name):
+            return getattr(self.wrapped, name)
+
+    app = an_app(engine, event_manager=Manager)
     app.subscriber("it", event_type=Paid)(lambda event: None)
 
     with app:

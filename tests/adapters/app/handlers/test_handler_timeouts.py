@@ -24,7 +24,6 @@ from tests.support.durable.service import (
     an_app,
     notes,
     on_every_database,
-    plain_app,
     publish,
     rows,
     states,
@@ -85,12 +84,12 @@ def test_a_hung_thread_frees_its_connection_and_commits_nothing(
 
 # Without WAL, the unread result of a handler that hangs outside a query blocks every commit.
 @pytest.mark.parametrize(
-    ("new_app", "is_in_query"), [(plain_app, False), (plain_app, True), (an_app, True)]
+    ("prepare_sqlite", "is_in_query"), [(True, False), (True, True), (False, True)]
 )
 def test_an_unread_result_does_not_keep_sqlite_locked(
-    new_app, is_in_query, *, new_engine, database, time_out, wake
+    prepare_sqlite, is_in_query, *, new_engine, database, time_out, wake
 ):
-    app = new_app(new_engine(), durable=True)
+    app = an_app(new_engine(), prepare_sqlite=prepare_sqlite)
     results = []
 
     @app.subscriber("pdf", timeout=HOUR, retry=ONCE)

@@ -48,8 +48,8 @@ class Grant(Job, name="bank.grant"):
 
 
 def new_app(engine):
-    return Application(
-        engine, metadata=Base.metadata, events=[Paid, Cancelled, Grant], durable=True
+    return Application.service(
+        "shop", engine, metadata=Base.metadata, events=[Paid, Cancelled, Grant]
     )
 
 

@@ -146,12 +146,11 @@ def test_a_serialization_failure_uses_no_attempt(database, new_engine):
 
 
 @on_postgresql
-@pytest.mark.parametrize("inbox", [False, True, "watermark"])
-def test_a_small_pool_gets_a_warning_and_causes_no_timeout(database, new_engine, caplog, inbox):
+def test_a_small_pool_gets_a_warning_and_causes_no_timeout(database, new_engine, caplog):
     app = an_app(new_engine(pool_size=2, max_overflow=0, pool_timeout=0.001))
-    together = threading.Barrier(1 if inbox else 6)
+    together = threading.Barrier(6)
 
-    @app.subscriber("ship", concurrency=6, inbox=inbox)
+    @app.subscriber("ship", concurrency=6)
     def ship(event: Step, session: Session):
         together.wait(30)  # none of them has a connection yet
         session.execute(sa.text("SELECT pg_sleep(0.01)"))
@@ -161,34 +160,6 @@ def test_a_small_pool_gets_a_warning_and_causes_no_timeout(database, new_engine,
         eventually(lambda: states(database) == [("DONE", 0)] * 6)
     assert states(database, "failures > 0") == []
     assert "raise pool_size + max_overflow to 9, or lower the concurrency" in caplog.text
-
-
-@pytest.mark.parametrize("batch_size", [None, 10])
-def test_an_inbox_deduplicates_across_the_switch_over_and_back(database, new_engine, batch_size):
-    def ship(events, session):
-        session.add_all(
-            Note(label=event.label) for event in (events if isinstance(events, list) else [events])
-        )
-
-    for label, durable in [("a1", False), ("a2", True), ("a3", False)]:
-        app = an_app(new_engine(), {"inbox.namespace": "shop"}, durable=durable)
-        app.subscriber(
-            "ship", event_type=Step, inbox=True, batch_size=batch_size if durable else None
-        )(ship)
-        table = app.store.table
-        change(
-            database,
-            table,
-            status="PENDING",
-            sent_at=None,
-            claim_token=None,
-            due_at=table.c.created_at,
-        )
-        publish(app, label)
-        with app:
-            assert app.wait_until_idle(PATIENCE)
-    assert notes(database) == ["a1", "a2", "a3"]
-    assert states(database) == [("DONE", 0)] * 2
 
 
 def test_a_batch_never_mixes_tenants(new_engine):

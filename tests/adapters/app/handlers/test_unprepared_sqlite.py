@@ -28,7 +28,6 @@ from tests.support.durable.service import (
     Step,
     an_app,
     notes,
-    plain_app,
     publish,
     record,
     rows,
@@ -237,25 +236,25 @@ def test_the_command_line_keeps_the_journal_mode(app, database, cli, monkeypatch
     assert journal_mode(database) == "delete"
 
 
-def test_the_default_warns_once_when_it_switches_a_database_with_tables(
+def test_preparing_warns_once_when_it_switches_a_database_with_tables(
     new_engine, database, tmp_path, caplog
 ):
     with caplog.at_level(logging.WARNING):
         for url in (f"sqlite:///{tmp_path}/new.db", database.url, database.url):
-            plain_app(new_engine(url)).engine.connect().close()
+            an_app(new_engine(url), prepare_sqlite=True).engine.connect().close()
 
     (message,) = caplog.messages
     assert "existing.db to WAL mode" in message
-    assert "prepare_sqlite=False" in message
+    assert "prepare_sqlite" in message
 
 
-def test_a_lock_timeout_of_the_default_names_the_option(new_engine):
+def test_a_lock_timeout_of_a_prepared_engine_names_the_option(new_engine):
     engine = make_sqlite_safe(new_engine(), busy_timeout=MILLISECOND)
 
     with (
         engine.begin(),
         engine.connect() as second_connection,
-        pytest.raises(sa.exc.OperationalError, match="prepare_sqlite=False"),
+        pytest.raises(sa.exc.OperationalError, match="prepare_sqlite"),
     ):
         second_connection.begin()
 

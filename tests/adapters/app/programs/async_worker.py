@@ -1,14 +1,14 @@
 """A worker that prints each payment."""
 
-from sqlalchemy.ext.asyncio import create_async_engine
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
-from tests.adapters.app.shop import Paid, plain_app
+from tests.adapters.app.shop import Paid, an_app
 
-app = plain_app(create_async_engine("sqlite+aiosqlite:///own.db"), roles=["write"])
+app = an_app(create_async_engine("sqlite+aiosqlite:///own.db"), roles=["write"])
 
 
-@app.subscriber("print", inbox=True)
-async def show(event: Paid, session):
+@app.subscriber("print")
+async def show(event: Paid, session: AsyncSession):
     print("paid", event.cents, flush=True)
 
 

@@ -104,7 +104,7 @@ def declare(engine, other_engine, handled):
     router = Router()
     tasks = Router(middleware=[SessionScope(scoped), select_tenant])
 
-    @router.subscriber("ship", inbox=True, timeout=dt.timedelta(minutes=1))
+    @router.subscriber("ship", timeout=dt.timedelta(minutes=1))
     def ship(event: Paid, session: orm.Session, mailer: Mailer):
         handled.add("ship")
 

@@ -13,7 +13,7 @@ class Mail(Job, name="shop.mail"): ...
 router = Router()
 router.subscriber("mail", event_type=Mail)(lambda job: None)
 engine = sa.create_engine("sqlite:///shop.db")
-app = Application(engine, metadata=sa.MetaData(), routers=[router], durable=True)
+app = Application.service("shop", engine, metadata=sa.MetaData(), routers=[router])
 session = app.session()
 enqueue(session, Mail())
 

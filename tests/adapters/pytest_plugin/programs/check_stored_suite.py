@@ -12,7 +12,7 @@ from tests.adapters.pytest_plugin.shop import EVENTS, Base, Order
 @pytest.fixture
 def app(outbox_tester):
     engine = sa.create_engine("sqlite://", poolclass=sa.StaticPool)
-    app = Application(engine, metadata=Base.metadata, events=EVENTS)
+    app = Application.service("shop", engine, metadata=Base.metadata, events=EVENTS)
     Base.metadata.create_all(engine)
     outbox_tester(app, check_stored=True)
     yield app

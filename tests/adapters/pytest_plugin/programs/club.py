@@ -19,7 +19,7 @@ def greet(job: Greet):
 
 engine = sa.create_engine("sqlite:///club.db")
 metadata = sa.MetaData()
-app = Application(engine, metadata=metadata, events=[], routers=[router], durable=True)
+app = Application.service("shop", engine, metadata=metadata, events=[], routers=[router])
 metadata.create_all(engine)
 
 
