@@ -83,7 +83,8 @@ def test_generated_docstrings_and_the_host_of_the_source_are_omitted(export):
 
     document = export(app).json
 
-    assert document["info"]["title"] == "Events"
+    assert document["info"]["title"] == "shop"
+    assert "127.0.0.1" not in str(document)
     for name in ("mail", "collect"):
         assert "description" not in document["operations"][f"{name}.receive.shop.placed"]
 

@@ -151,7 +151,7 @@ def test_a_command_joins_a_handler_that_takes_a_unit_of_work(bank, url, outbox_t
     app.execute(deposit, 1)
     with pytest.raises(LookupError):
         tester.deliver()
-    tester.deliver()
+    tester.advance(dt.timedelta(seconds=1))
 
     assert bank.stored() == ([1, 1], 2)
 
