@@ -5,7 +5,6 @@ from collections.abc import Callable, Iterable
 
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.inputs.arguments import check_type
 from pragmatic_ddd_sqlalchemy.durable.tables import (
     burst_table,
     durable_tables,
@@ -21,7 +20,6 @@ from pragmatic_ddd_sqlalchemy.tables import (
     watermark_table,
 )
 
-_REQUIRED = (outbox_table, inbox_table, watermark_table)
 _OPTIONAL: dict[str, Callable[[sa.MetaData], sa.Table]] = {
     "durable_rate_limit": rate_limit_table,
     "durable_burst": burst_table,
@@ -29,28 +27,27 @@ _OPTIONAL: dict[str, Callable[[sa.MetaData], sa.Table]] = {
     "outbox_archive": outbox_archive_table,
     "event_places": event_places_table,
     "id_segment": id_segment_table,
+    "inbox_message": inbox_table,
+    "inbox_watermark": watermark_table,
 }
 
 
-def define_tables(
-    metadata: sa.MetaData, *, durable: bool = True, optional: Iterable[str] = ()
-) -> None:
+def define_tables(metadata: sa.MetaData, *, optional: Iterable[str] = ()) -> None:
     """Add the library's tables to your metadata, as ``Application`` does, but without an engine.
 
     Call it next to your models if a factory creates the application, so that ``create_all`` and
     Alembic see the tables. Tables that are already defined stay as they are.
 
     Args:
-        metadata: The metadata that you pass to ``Application``. The tables get its schema.
-        durable: Whether to add the five tables of ``Application.service``.
+        metadata: The metadata that you pass to ``Application.service``. The tables get its schema.
         optional: The names of further tables: ``durable_rate_limit``, ``durable_burst``,
-            ``durable_read_model``, ``outbox_archive``, ``event_places`` or ``id_segment``.
+            ``durable_read_model``, ``outbox_archive``, ``event_places``, ``id_segment``,
+            ``inbox_message`` or ``inbox_watermark``.
 
     Raises:
         TypeError: An argument has the wrong type.
         ValueError: A name is unknown, or one of your tables has the name of a library table.
     """
-    check_type("durable", durable, bool)
     if isinstance(optional, str) or not isinstance(optional, Iterable):
         raise TypeError(f"optional must be a list of table names, got {optional!r}")
     names = list(optional)
@@ -59,10 +56,8 @@ def define_tables(
             raise ValueError(
                 f"unknown optional table {name!r}: expected one of {', '.join(_OPTIONAL)}"
             )
-    for define in _REQUIRED:
-        define(metadata)
-    if durable:
-        durable_tables(metadata)
+    outbox_table(metadata)
+    durable_tables(metadata)
     for name in names:
         _OPTIONAL[name](metadata)
 
