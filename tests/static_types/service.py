@@ -28,4 +28,5 @@ def event_managers(engine: sa.Engine, metadata: sa.MetaData) -> None:
 
 def mistakes(engine: sa.Engine, metadata: sa.MetaData) -> None:
     Application.service("shop", engine, metadata=metadata, router=[])  # type: ignore[call-arg]
-    Application.service("shop", engine, metadata=metadata, strict="no")  # type: ignore[arg-type]
+    Application.service("shop", engine, metadata=metadata, strict=True)  # type: ignore[call-arg]
+    Application.service("shop", engine, metadata=metadata, tracing="no")  # type: ignore[arg-type]

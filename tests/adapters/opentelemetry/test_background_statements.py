@@ -12,7 +12,7 @@ from sqlalchemy.orm import Session
 from tests.adapters.app.shop import Paid, Parcel, an_app, column, database
 from tests.support.waiting import eventually
 
-_BUSY = {"outbox.poll-interval": "10ms", "inbox.retention": "1d"}
+_BUSY = {"outbox.poll-interval": "10ms"}
 
 
 def handle(event: Paid, session: Session) -> None:
@@ -45,21 +45,21 @@ def instrument(engine, traces):
         ),
     ],
 )
-@pytest.mark.parametrize("durable", [False, True])
-def test_an_idle_application_records_no_spans(driver, durable, traces, tmp_path):
+def test_an_idle_application_records_no_spans(driver, traces, tmp_path):
     async def idle(url):
         is_async, has_notify = url.get_dialect().is_async, driver != "sqlite"
         engine = create_async_engine(url) if is_async else sa.create_engine(url)
         metadata, settings = sa.MetaData(), _BUSY | {"outbox.notify": has_notify}
-        app = an_app(engine, metadata=metadata, settings=settings, durable=durable)
+        app = an_app(engine, metadata=metadata, settings=settings)
         metadata.create_all(observer)
-        app.subscriber("inbox", inbox=True)(handle_async if is_async else handle)
+        app.subscriber("packing")(handle_async if is_async else handle)
         statements = instrument(engine.sync_engine if is_async else engine, traces)
         expected = [
-            "h.rowid FROM inbox_message" if driver == "sqlite" else "DELETE FROM inbox_message",
             "AS expired",
             *(["LISTEN", "pg_notify"] if has_notify else []),
-            *(["ORDER BY due_at", "GROUP BY durable_delivery", "status_at <="] if durable else []),
+            "ORDER BY due_at",
+            "GROUP BY durable_delivery",
+            "status_at <=",
         ]
         async with app.lifespan():
             await asyncio.to_thread(

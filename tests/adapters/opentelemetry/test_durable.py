@@ -5,7 +5,6 @@ import contextlib
 import datetime as dt
 
 import pytest
-import sqlalchemy as sa
 from opentelemetry import trace
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
@@ -20,12 +19,9 @@ from tests.adapters.pytest_plugin import library
 _SOON = dt.timedelta(milliseconds=1)
 
 
-def a_durable_app(engine, *, is_async=False, **options):
-    metadata, url = sa.MetaData(), engine.url.set(drivername="sqlite+aiosqlite")
-    own = create_async_engine(url) if is_async else engine
-    app = an_app(own, metadata=metadata, durable=True, **options)
-    metadata.create_all(engine)
-    return app
+def app_on(engine, *, is_async=False, **options):
+    async_url = engine.url.set(drivername="sqlite+aiosqlite")
+    return an_app(create_async_engine(async_url) if is_async else engine, **options)
 
 
 def of(subscriber, spans):
@@ -49,7 +45,7 @@ def test_each_attempt_and_its_events_continue_the_trace(
 ):
     with traces.request() as request:
         pay(an_app(engine, roles=[]))
-    app = a_durable_app(engine, is_async=is_async, middleware=middleware, **broker)
+    app = app_on(engine, is_async=is_async, middleware=middleware, **broker)
     errors, current = [KeyError(), RetryLater(_SOON)], []
 
     def ship(_: Paid, session: Session):
@@ -87,7 +83,7 @@ def test_each_attempt_and_its_events_continue_the_trace(
 
 @pytest.mark.parametrize("orders", [1, 2])
 def test_a_batch_links_to_each_request_and_continues_a_single_one(engine, traces, orders):
-    app, requests = a_durable_app(engine), []
+    app, requests = app_on(engine), []
     app.subscriber("search", event_type=Paid, batch_size=10)(lambda _: None)
     for order_id in range(orders):
         with traces.request() as request:
@@ -106,7 +102,8 @@ def test_a_batch_links_to_each_request_and_continues_a_single_one(engine, traces
 
 def test_a_timer_continues_the_trace_that_scheduled_it(engine, traces, monkeypatch):
     monkeypatch.setattr(library, "GRACE", _SOON)
-    app = library.an_app(engine, sagas=[library.Recall])
+    app = library.an_app(engine)
+    app.saga(library.Recall)
     app.subscriber("mail", event_type=library.Fined)(lambda _: None)
     library.Base.metadata.create_all(engine)
     with traces.request() as request:
@@ -130,7 +127,7 @@ def test_an_event_that_is_marked_as_sent_with_its_deliveries_has_its_spans(
     monkeypatch.setattr(SqlAlchemyOutboxStore, "mark_sent", lambda *_: 0)
     monkeypatch.setattr(RelayPace, "delay_after", lambda *_: dt.timedelta(hours=1))
     with database("postgresql", tmp_path) as engine:
-        app = a_durable_app(engine)
+        app = app_on(engine)
         app.subscriber("mail", event_type=Paid)(lambda _: None)
         with app:
             assert app.wait_until_idle()  # the store has read its subscriptions
@@ -145,7 +142,7 @@ def test_an_event_that_is_marked_as_sent_with_its_deliveries_has_its_spans(
 
 
 def test_tracing_can_be_turned_off(engine, traces):
-    app, events = a_durable_app(engine, tracing=False), []
+    app, events = app_on(engine, tracing=False), []
     app.subscriber("mail", event_type=Paid)(events.append)
 
     with app:
@@ -157,7 +154,7 @@ def test_tracing_can_be_turned_off(engine, traces):
 
 @pytest.mark.service("redis")
 @pytest.mark.parametrize("broker", ["redis"], indirect=True)
-@pytest.mark.parametrize("create_app", [an_app, a_durable_app])
+@pytest.mark.parametrize("create_app", [an_app, app_on])
 def test_a_process_span_names_the_topic_that_was_read(engine, traces, broker, create_app):
     topic = broker["topic"]
     producer = an_app(engine, **broker)

@@ -1,6 +1,8 @@
 """One trace from the request to the subscriber, in process and over real brokers."""
 
 import asyncio
+import contextlib
+import datetime as dt
 import json
 import logging
 import secrets
@@ -10,23 +12,26 @@ import pytest
 from opentelemetry import trace
 from opentelemetry.sdk.trace import Span, Tracer, TracerProvider
 from opentelemetry.trace import SpanKind, StatusCode
-from sqlalchemy.ext.asyncio import create_async_engine
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import Session
 
 from pragmatic_ddd.application.event_origin import origin_of
-from pragmatic_ddd.application.outbox import EventEncoding
+from pragmatic_ddd.application.outbox import EventEncoding, OutboxRelay, OutboxRelayConfig
 from pragmatic_ddd.application.outbox.sending.ordered import is_pipelined, publishes_runs
 from pragmatic_ddd.errors import EventRejectedError, SubscriptionError
 from pragmatic_ddd.ports import Receipt
 from pragmatic_ddd_local import InMemoryEventManager, ThreadPoolEventManager
+from pragmatic_ddd_local.durable_event_manager import DurableEventManager
 from pragmatic_ddd_opentelemetry import Tracing
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
-from tests.adapters.app.shop import Order, Paid, Shipped, an_app, column, plain_app
+from tests.adapters.app.shop import Order, Paid, Shipped, an_app, column
 from tests.support import servers
 from tests.support.brokers import catalogue
 from tests.support.databases import start_in_wal_mode
 from tests.support.waiting import eventually
 
 _SERIALIZER = OrjsonEventSerializer(EventTypeRegistry(Paid, Shipped))
+_SOON = dt.timedelta(milliseconds=10)
 _SECRET = "hunter2"
 _TRACEPARENT = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 
@@ -54,6 +59,17 @@ def pay(app, order_id=1, times=1):
         session.commit()
 
 
+@contextlib.contextmanager
+def relayed_by_hand(app, manager_class, handler):
+    """Relay the application's outbox to a hand-wired, traced subscriber."""
+    events = Tracing().event_manager(manager_class(_SERIALIZER))
+    events.register_subscriber("packing", Paid, handler)
+    config = OutboxRelayConfig(backoff_base=_SOON, poll_interval=_SOON)
+    relay = OutboxRelay(store=app.store, publisher=events, config=config)
+    with contextlib.closing(app.store), events, relay:
+        yield
+
+
 def stored_headers(engine):
     rows = column(engine, "SELECT headers FROM outbox_message ORDER BY id")
     return [json.loads(headers or "{}") for headers in rows]
@@ -78,7 +94,7 @@ def parents(spans):
     indirect=True,
 )
 def test_each_request_is_one_trace_over_a_broker_on_both_paths(engine, traces, broker):
-    app, received, requests = plain_app(engine, **broker), [], []
+    app, received, requests = an_app(engine, **broker), [], []
     app.subscriber("packing", event_type=Paid)(lambda event: received.append(origin_of(event)))
 
     def request(order_id):
@@ -88,8 +104,9 @@ def test_each_request_is_one_trace_over_a_broker_on_both_paths(engine, traces, b
 
     request(1)
     request(2)
-    relay = app.relay_application()
-    with relay.lifecycles[-1]:
+    relay = app._lifecycle.relay_application()
+    _, manager, *_ = relay.lifecycles
+    with manager:
         assert is_pipelined(relay.relay.publisher)
         relay.relay.run_once()
     app.start(roles=["write", "consume"])  # no relay, so the eager publisher sends
@@ -117,11 +134,10 @@ def test_each_request_is_one_trace_over_a_broker_on_both_paths(engine, traces, b
         pytest.param("rocketmq", marks=[pytest.mark.service("rocketmq"), pytest.mark.slow]),
     ],
 )
-def test_the_trace_crosses_the_other_brokers(engine, traces, name, monkeypatch):
+def test_the_trace_crosses_the_other_brokers(engine, traces, name):
     topic, url = f"traces-{secrets.token_hex(6)}", servers.rabbitmq_url()
     if name == "rocketmq":
         url = f"rocketmq://{servers.rocketmq_name_server()}"
-        monkeypatch.setenv("PRAGMATIC_DDD_ROCKETMQ_LIBRARY", str(servers.rocketmq_library()))
     catalogue.broker(name).create_topic(topic)
     app = an_app(engine, broker=url, topic=topic, group=f"group-{topic}")
     app.subscriber("packing", event_type=Paid)(lambda _: None)
@@ -170,12 +186,12 @@ def test_spans_in_process_follow_the_conventions(engine, traces, path):
         }
 
 
-def test_async_inbox_handlers_and_their_events_continue_the_trace(engine, traces):
-    app = plain_app(create_async_engine(engine.url.set(drivername="sqlite+aiosqlite")))
+def test_async_handlers_and_their_events_continue_the_trace(engine, traces):
+    app = an_app(create_async_engine(engine.url.set(drivername="sqlite+aiosqlite")))
     current = []
 
-    @app.subscriber("shipping", inbox=True)
-    async def ship(event: Paid, session):
+    @app.subscriber("shipping")
+    async def ship(event: Paid, session: AsyncSession):
         (await session.get(Order, int(event.aggregate_id))).ship()
         current.append(ids(trace.get_current_span().get_span_context()))
 
@@ -202,12 +218,12 @@ def test_async_inbox_handlers_and_their_events_continue_the_trace(engine, traces
 
 
 def test_dependent_subscribers_and_follow_up_events_continue_the_trace(engine, traces):
-    app = plain_app(engine)
+    app = an_app(engine)
     app.subscriber("first", event_type=Paid)(lambda _: None)
     app.subscriber("mailing", event_type=Shipped)(lambda _: None)
 
-    @app.subscriber("shipping", inbox=True, depends_on=["first"])
-    def ship(_: Paid, session):
+    @app.subscriber("shipping", depends_on=["first"])
+    def ship(_: Paid, session: Session):
         session.get(Order, 1).ship()
 
     with app:
@@ -219,16 +235,16 @@ def test_dependent_subscribers_and_follow_up_events_continue_the_trace(engine, t
 
 
 def test_a_failure_is_named_by_its_class_only_and_the_retry_stays_in_the_trace(engine, traces):
-    app, errors = plain_app(engine), [ValueError(_SECRET)]
+    errors = [ValueError(_SECRET)]
 
-    @app.subscriber("packing")
     def pack(_: Paid):
         if errors:
             raise errors.pop()
 
-    with app:
-        with traces.request() as request:
-            pay(app)
+    app = an_app(engine, roles=[])
+    with traces.request() as request:
+        pay(app)
+    with relayed_by_hand(app, InMemoryEventManager, pack):
         sends, processes = traces.wait_for("send", 2), traces.wait_for("process", 2)
 
     assert [span.attributes.get("error.type") for span in processes] == ["ValueError", None]
@@ -281,16 +297,15 @@ def test_failing_tracing_neither_fails_nor_reorders_a_send(
         raise RuntimeError("tracing is broken")
 
     start_in_wal_mode(engine)
-    app, cents = plain_app(engine, event_manager=manager, roles=["relay", "consume"]), []
-    app.subscriber("packing", event_type=Paid)(lambda event: cents.append(event.cents))
+    app = an_app(engine, roles=[], tracing=False)
+    cents = []
     monkeypatch.setattr(*step, fail)
 
-    with app:
+    with relayed_by_hand(app, manager, lambda event: cents.append(event.cents)):
         pay(app, times=5)
-        assert app.wait_until_idle()
+        eventually(lambda: column(engine, "SELECT status FROM outbox_message") == ["SENT"] * 5)
 
     assert cents == [0, 1, 2, 3, 4]
-    assert column(engine, "SELECT DISTINCT status FROM outbox_message") == ["SENT"]
     warnings = [record for record in caplog.records if record.levelno >= logging.WARNING]
     assert [warning.message.partition(";")[0] for warning in warnings] == ["tracing failed"]
 
@@ -381,12 +396,12 @@ def test_the_proxy_has_the_capabilities_of_its_event_manager():
 
 
 def test_the_application_exposes_the_event_manager_itself(engine, traces):
-    manager = ThreadPoolEventManager(_SERIALIZER)
-    app, events = plain_app(engine, event_manager=manager), []
+    app = an_app(engine)
+    events = []
     app.subscriber("packing", event_type=Paid)(events.append)
 
     with app:
-        assert app.event_manager is manager
+        assert type(app.event_manager) is DurableEventManager  # a proxy passes isinstance()
         app.event_manager.publish(Paid(aggregate_id=1, cents=1))
         eventually(lambda: events)
 

@@ -112,15 +112,14 @@ def test_index_names_of_earlier_releases_change_only_if_they_must(name, tmp_path
         library.validate_schema(engine, outbox)
 
 
-@pytest.mark.parametrize("durable", [True, False])
-def test_define_tables_adds_the_tables_of_an_application(durable, tmp_path):
+def test_define_tables_adds_the_tables_of_an_application(tmp_path):
     early = sa.MetaData()
     late = sa.MetaData()
-    library.define_tables(early, durable=durable, optional=["outbox_archive"])
+    library.define_tables(early, optional=["outbox_archive"])
     with database("sqlite", tmp_path) as engine:
         early.create_all(engine)
         for metadata in (early, late):
-            Application(engine, metadata=metadata, events=[Paid], durable=durable, archive=True)
+            Application.service("shop", engine, metadata=metadata, events=[Paid], archive=True)
 
             assert differences(engine, metadata) == []
     assert early.tables.keys() == late.tables.keys()
@@ -141,7 +140,7 @@ def test_the_error_after_an_early_create_all_explains_the_order(tmp_path):
     metadata = sa.MetaData()
     with database("sqlite", tmp_path) as engine:
         metadata.create_all(engine)
-        app = Application(engine, metadata=metadata, events=[Paid], durable=True)
+        app = Application.service("shop", engine, metadata=metadata, events=[Paid])
 
-        with pytest.raises(OutboxSchemaError, match=r"call create_all after Application\("):
+        with pytest.raises(OutboxSchemaError, match=r"call create_all after Application"):
             app.start()

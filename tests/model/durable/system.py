@@ -86,9 +86,8 @@ class Process:
 
     def __init__(self, engine: sa.Engine) -> None:
         events = list(_EVENT_CLASSES.values())
-        self.app = Application.service(
-            "shop", engine, metadata=Base.metadata, events=events, sagas=[Checkout]
-        )
+        self.app = Application.service("shop", engine, metadata=Base.metadata, events=events)
+        self.app.saga(Checkout)
         self._setup = self.app._subscriptions.durable
         self._saga = self.app._subscriptions.declared[0].saga
         self._transactions = DeliveryTransactions(

@@ -29,7 +29,7 @@ def test_pending_timers_can_be_inspected_but_not_drained():
     pending = saga.triggered_events
     saga.due(event)
     assert (pending.scheduled()["again"].event, pending.snapshot()) == (event, ())
-    with pytest.raises(UnitOfWorkError, match="durable=True"):
+    with pytest.raises(UnitOfWorkError, match=r"Application\.service"):
         pending.drain()
     saga.cancel_scheduled_event("again")
     assert (pending.scheduled(), pending.cancelled()) == ({}, {"again"})

@@ -169,7 +169,7 @@ def test_a_failed_write_is_rolled_back(outbox, new_store, driver):
         raise ZeroDivisionError
 
     with pytest.raises(ZeroDivisionError):
-        store.update_inbox(store_and_fail)
+        store.internals.transactions.write(store_and_fail)
 
     keep_busy(store)  # the next START TRANSACTION would commit an open one
     assert statuses(outbox) == []

@@ -219,7 +219,9 @@ def test_doctor_and_the_log_name_a_missing_standby(unreplicated, replicated, mon
     def store_until_interrupted():
         with store_call(dt.timedelta(minutes=1)):
             calls.append(current_store_call.get())
-            store.update_inbox(lambda connection: store.store_in(connection, [a_message()]))
+            store.internals.transactions.write(
+                lambda connection: store.store_in(connection, [a_message()])
+            )
 
     assert transaction_findings(store) == "[]"
     with ThreadPoolExecutor(1) as thread:

@@ -155,7 +155,6 @@ def test_a_claim_outlasts_the_record_of_its_shutdown(new_store, engine, database
     queue = take_over(store, database)
     store.mark_started(queue.deliveries[0])
     store.abandon([queue])
-    assert states(database, "is_started = 0"), "release 0.5.0 would count a crash"
     store.renew([queue])
     assert queue.may_continue
     finish(store, [queue])

@@ -7,12 +7,14 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
+from pragmatic_ddd.application.inbox import once
 from pragmatic_ddd.errors import (
     BrokerUnavailableError,
     OutboxStoreError,
 )
 from pragmatic_ddd.ports import OutboxMessage
 from pragmatic_ddd_app import MessageContext, Retry, RetryLater
+from pragmatic_ddd_sqlalchemy import SqlAlchemyWatermarkInbox, watermark_table
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.rows import utc
 from tests.support.durable.service import (
@@ -155,9 +157,8 @@ def test_an_undecodable_event_blocks_only_its_aggregate(app, database, fields, s
     assert states(database, "status <> 'DONE'") == [state, ("PENDING", 0)]
 
 
-@pytest.mark.parametrize("inbox", [False, True, "watermark"])
-def test_returning_retry_later_is_a_failure(app, database, inbox):
-    app.subscriber("ship", event_type=Step, retry=ONCE, inbox=inbox)(lambda *_: RetryLater(HOUR))
+def test_returning_retry_later_is_a_failure(app, database):
+    app.subscriber("ship", event_type=Step, retry=ONCE)(lambda _: RetryLater(HOUR))
     with app:
         publish(app, "a1")
         assert app.wait_until_idle(PATIENCE)
@@ -192,11 +193,14 @@ def test_a_probe_whose_condition_is_false_does_not_end_the_pause(app, caplog):
     assert "has resumed" not in caplog.text
 
 
-@on_every_database
-def test_a_watermark_inbox_gets_a_late_event_before_the_one_that_waits_for_it(app, database):
-    @app.subscriber("view", inbox="watermark", retry=ONCE)
+def test_a_gap_in_a_hand_wired_watermark_is_an_ordinary_failure(app, database):
     def view(event: Step, session: Session):
         session.add(Note(label=event.label))
+
+    watermarks = watermark_table(sa.MetaData())
+    watermarks.create(database, checkfirst=True)
+    inbox = SqlAlchemyWatermarkInbox(app.session, watermarks)
+    app.subscriber("view", event_type=Step, retry=ONCE)(once(inbox, "view", view))
 
     messages = [
         OutboxMessage(
@@ -208,11 +212,14 @@ def test_a_watermark_inbox_gets_a_late_event_before_the_one_that_waits_for_it(ap
             payload=f'{{"aggregate_id": "a", "label": "a{version}"}}'.encode(),
             headers={"previousplace": f"{version - 1}.0"},
         )
-        for version in (1, 4, 3, 2, 5)
+        for version in (1, 3, 2)
     ]
     with app:
         app.event_manager.publish_runs([messages])
-        eventually(lambda: notes(database) == ["a1", "a2", "a3", "a4", "a5"])
+        assert app.wait_until_idle(PATIENCE)
+
+    assert notes(database) == ["a1"]
+    assert states(database) == [("DONE", 0), ("FAILED", 1), ("PENDING", 0)]
 
 
 def test_an_unordered_subscriber_continues_behind_a_dead_letter(app, database):

@@ -345,7 +345,7 @@ def test_the_warning_names_a_similar_header_and_propagate(store, caplog, present
     handle(store, 1)
 
     assert advice in caplog.text
-    assert "Application(propagate=['tenant'])" in caplog.text
+    assert "propagate=['tenant']" in caplog.text
 
 
 @on_every_database

@@ -19,7 +19,6 @@ from tests.support.durable.service import (
     Step,
     change,
     on_every_database,
-    plain_app,
     publish,
     rows,
     states,
@@ -235,7 +234,6 @@ def test_a_running_application_continues_after_a_dead_letter(app, database):
     ("options", "fix"),
     [
         ({"ordered": False}, "remove ordered=False"),
-        ({"inbox": "watermark"}, "use inbox=True"),
         ({"condition": lambda _: True}, "check the condition in the handler"),
         ({"latest_only": "yes"}, "must be True or False"),
     ],
@@ -243,9 +241,3 @@ def test_a_running_application_continues_after_a_dead_letter(app, database):
 def test_invalid_options_are_rejected(app, options, fix):
     with pytest.raises(SubscriptionError, match=fix):
         app.subscriber("ship", event_type=Step, **{"latest_only": True} | options)(lambda *_: None)
-
-
-def test_the_option_needs_a_durable_application(new_engine):
-    app = plain_app(new_engine())
-    with pytest.raises(SubscriptionError, match="durable=True"):
-        app.subscriber("ship", event_type=Step, latest_only=True)(lambda _: None)

@@ -14,7 +14,6 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.durable import rate_limiter
-from pragmatic_ddd.application.inbox import Wait
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_app import RateLimit, Retry, Router
 from tests.adapters.sqlalchemy.deliveries.pair_workload import (
@@ -59,27 +58,21 @@ OPTIONS = {
     "delay": Option({"delay": 100 * MILLISECOND}),
     "depends_on": Option({"depends_on": [DEPENDENCY]}),
     "fair_by": Option({"fair_by": "tenant"}),
-    "inbox": Option({"inbox": True}),
     "latest_only": Option({"latest_only": True}),
     # A long period lets a call start long after its turn, as it does on a slow machine.
     "rate_limit": Option({"rate_limit": RateLimit(600, per=HOUR / 60)}),
     "retry": Option({"retry": SPECIAL_RETRY}, (Fault.REJECTED, Fault.OUTAGE)),
     "timeout": Option({"timeout": HOUR}, (Fault.HANG,)),
     "unordered": Option({"ordered": False}),
-    "watermark": Option({"inbox": "watermark", "on_gap": Wait()}),
 }
 REJECTED_PAIRS = [
-    ("batch_size", "watermark"),
     ("condition", "latest_only"),
-    ("condition", "watermark"),
     ("latest_only", "unordered"),
-    ("latest_only", "watermark"),
-    ("unordered", "watermark"),
 ]
 # A burst changes only the times of the turns, so the other seeds suffice for its other pairs.
 BURST_PAIRS_IN_CI = [("burst", "concurrency"), ("burst", "fair_by")]
-# `event_type` and `topic` select the events, and `delivery` is an older way to set `delay`.
-NOT_OPTIONS = {"self", "name", "event_type", "topic", "delivery"}
+# `event_type` and `topic` select the events.
+NOT_OPTIONS = {"self", "name", "event_type", "topic"}
 
 ALLOWED_PAIRS = [
     (first, second)
@@ -172,7 +165,7 @@ def subscribers_of(generator, seed, part):
         if seed == 0 and "burst" in pair and pair not in BURST_PAIRS_IN_CI:
             continue
         arguments = {"retry": QUICK_RETRY} | arguments_of(pair)
-        needs_session = "inbox" in arguments or "allow_commit" in arguments
+        needs_session = "allow_commit" in arguments
         style = Style.SESSION if needs_session else styles[(index + seed) % len(styles)]
         own_faults = [fault for name in pair for fault in OPTIONS[name].faults]
         faults = planned_faults(generator, common_faults + own_faults)

@@ -1,6 +1,5 @@
-"""What a restored database repeats or reorders: tick ids, late events and reused versions."""
+"""What a restored database repeats or reorders: tick ids and late events."""
 
-import asyncio
 import contextlib
 import datetime as dt
 import re
@@ -9,8 +8,6 @@ import uuid
 import attrs
 import pytest
 import sqlalchemy as sa
-from sqlalchemy import orm
-from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from pragmatic_ddd.ports.timers import TimerKind
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
@@ -25,13 +22,11 @@ from tests.support.durable.service import (
     change,
     on_every_database,
     on_postgresql,
-    rows,
     states,
 )
 from tests.support.durable.store_steps import SHIP, claim, events, finish
-from tests.support.durable.workflow import Parcel, fire, idle, outbox_events
+from tests.support.durable.workflow import fire, outbox_events
 from tests.support.sqlalchemy.statements import statements_of
-from tests.support.waiting import eventually
 
 MIDNIGHT = dt.datetime(2030, 1, 1, tzinfo=dt.UTC)
 BROADCAST = {"occurred-at": "2030-01-01T00:00:00Z"}
@@ -194,71 +189,3 @@ def test_the_statement_that_stores_events_fits_the_cache_of_psycopg(engine):
     statement = next(text for text in statements if "is_stored" in text)
     with_schema = re.sub(r"\b(?=durable_|outbox_)", "messaging.", statement)
     assert len(with_schema) <= 4096
-
-
-def raise_first_version(app):
-    empty(app.engine, "parcels")
-    event = Step(aggregate_id=1, label="")
-    with app.session() as session, session.begin():
-        parcel = Parcel(id=1)
-        parcel.collect_event(event)
-        session.add(parcel)
-    return event
-
-
-def drop_warnings(caplog):
-    return [message for message in caplog.messages if "its delivery is new" in message]
-
-
-@pytest.fixture
-def ledger_app(app):
-    @app.subscriber("ledger", inbox="watermark")
-    def ledger(event: Step, session: orm.Session) -> None: ...
-
-    return app
-
-
-def test_a_watermark_warns_when_it_drops_a_new_delivery(ledger_app, caplog):
-    with ledger_app:
-        raise_first_version(ledger_app)
-        idle(ledger_app)
-        dropped = raise_first_version(ledger_app)
-        idle(ledger_app)
-
-    (warning,) = drop_warnings(caplog)
-    assert dropped.event_id in warning
-
-
-def test_the_watermark_of_an_async_handler_warns_too(app, database, caplog):
-    async def handle_stored_events():
-        engine = create_async_engine(database.url.set(drivername="sqlite+aiosqlite"))
-        consumer = an_app(engine)
-
-        @consumer.subscriber("ledger", inbox="watermark")
-        async def ledger(event: Step, session: AsyncSession) -> None: ...
-
-        async with consumer:
-            await asyncio.to_thread(eventually, lambda: states(database) == [("DONE", 0)] * 2)
-        await engine.dispose()
-
-    raise_first_version(app)
-    raise_first_version(app)
-    asyncio.run(handle_stored_events())
-    assert len(drop_warnings(caplog)) == 1
-
-
-@pytest.mark.parametrize("counter", ["failures", "takeovers"])
-def test_a_watermark_drops_a_repeated_attempt_silently(ledger_app, database, caplog, counter):
-    with ledger_app:
-        raise_first_version(ledger_app)
-        idle(ledger_app)
-        ledger = ledger_app.subscribers.named("ledger")
-        ledger.pause()
-        raise_first_version(ledger_app)
-        eventually(lambda: len(states(database)) == 2)
-        change(database, TABLES.deliveries, **{counter: 1})
-        ledger.resume()
-        idle(ledger_app)
-
-    assert rows(database, "SELECT status FROM durable_delivery") == [("DONE",)] * 2
-    assert not drop_warnings(caplog)

@@ -11,8 +11,8 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.background import periodic
+from pragmatic_ddd.application.outbox import RelayService
 from pragmatic_ddd_app import Retry, RetryLater
-from pragmatic_ddd_relay import RelayService
 from tests.support.durable.service import (
     PATIENCE,
     TABLES,
@@ -151,9 +151,8 @@ def test_running_once_purges_all_old_rows(new_engine, database, monkeypatch):
     # The background purges never get their turn, as in a short run.
     monkeypatch.setattr(periodic.Purge, "step", lambda _: periodic.PURGE_INTERVAL)
     monkeypatch.setattr(periodic, "_PURGE_BATCH_SIZE", 1)
-    app = a_saga_app(new_engine(), {"inbox.retention": "1d"})
-    app.subscriber("audit", event_type=Begun, inbox=True)(lambda _event, _session: None)
-    inbox = app._subscriptions.context.inbox_table
+    app = a_saga_app(new_engine())
+    app.subscriber("audit", event_type=Begun)(lambda _: None)
     with app:
         for key in "klm":
             send(app, Begun, "end", key)
@@ -161,13 +160,11 @@ def test_running_once_purges_all_old_rows(new_engine, database, monkeypatch):
     age_deliveries(database, "a", days=8)
     for key in "klm":
         age_saga(database, key, days=31)
-    change(database, inbox, handled_at=days_ago(2))
 
-    assert RelayService(application=app.relay_application()).run_once() == 0
+    assert RelayService(application=app._lifecycle.relay_application()).run_once() == 0
 
     assert not states(database)
     assert not rows(database, "SELECT saga_key FROM durable_saga")
-    assert not rows(database, f"SELECT message_id FROM {inbox.name} WHERE subscriber = 'audit'")
 
 
 @pytest.mark.slow

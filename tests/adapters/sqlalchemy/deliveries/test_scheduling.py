@@ -11,6 +11,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from pragmatic_ddd.application.durable import monitor
+from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_app import MessageContext, Retry
 from pragmatic_ddd_app.doctor import mismatch_log
 from tests.support.durable.service import (
@@ -25,7 +26,6 @@ from tests.support.durable.service import (
     change,
     notes,
     on_every_database,
-    plain_app,
     publish,
     record,
     rows,
@@ -151,23 +151,18 @@ def test_an_event_type_that_has_left_a_subscriber_is_reported_at_the_start(new_e
 
 
 @on_every_database
-def test_stranded_deliveries_are_reported_at_the_start(database, new_engine, caplog):
-    """A service would not start at all with the work of a former group."""
-    app = plain_app(new_engine(), durable=True)
-    not_durable = plain_app(new_engine())
-    not_durable.subscriber("ship", event_type=Step)(lambda _: None)
+def test_the_deliveries_of_a_former_group_prevent_the_start(database, new_engine, caplog):
+    app = an_app(new_engine())
     app.subscriber("ship", event_type=Step, delay=HOUR)(lambda _: None)
     with app:
         publish(app, "a1")
         assert app.wait_until_idle(PATIENCE)
     with app:
         assert "subscriber ship of group" not in caplog.text
-    with not_durable:
-        assert "does not handle without durable=True" in caplog.text
     for table in TABLES.of_subscribers:
         change(database, table, consumer_group="former")
-    with app:
-        assert "ship of group former is left behind" in caplog.text
+    with pytest.raises(ConfigurationError, match="subscribers move --from-group former"):
+        app.start()
 
 
 def test_a_shutdown_finishes_running_handlers_and_releases_the_rest(app, database):

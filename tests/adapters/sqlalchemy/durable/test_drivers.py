@@ -136,6 +136,7 @@ def new_application(engine):
         router.subscriber(name, **arguments)(new_handler(name, event_type, is_async=is_async))
     project = new_handler("view", Counted, is_async=is_async, model=ViewRow)
     router.read_model("view", tables=[ViewRow])(project)
+    router.saga(Audit)
     tenants = itertools.cycle(["large", "small"])
     return Application.service(
         "shop",
@@ -143,7 +144,6 @@ def new_application(engine):
         metadata=Base.metadata,
         events=[Counted, Reminded, AuditDue, Audited],
         routers=[router],
-        sagas=[Audit],
         settings=SETTINGS,
         archive=True,
         headers=lambda: {"tenant": next(tenants)},

@@ -67,13 +67,13 @@ def app(tmp_path, monkeypatch, faulty_statements):
         is_faulty = any(text in statement for text in faulty_statements)
         return MISTAKE if is_faulty else statement, parameters
 
-    @router.subscriber("ship", inbox=True, rate_limit=RateLimit(100_000, per=HOUR))
+    @router.subscriber("ship", rate_limit=RateLimit(100_000, per=HOUR))
     def ship(event: Step, session: orm.Session): ...
 
     @router.read_model("steps", tables=[view])
     def project(event: Step, session: orm.Session): ...
 
-    settings = {"durable.poll-interval": "50ms", "inbox.retention": "30d"}
+    settings = {"durable.poll-interval": "50ms"}
     app = an_app(engine, settings, metadata=metadata, routers=[router], archive=True)
     metadata.create_all(engine)
     with app:
@@ -90,7 +90,6 @@ def app(tmp_path, monkeypatch, faulty_statements):
         ("FROM durable_delivery", "monitor"),
         ("durable_timer", "timer_loop"),
         ("durable_read_model", "read_model_loop"),
-        ("FROM inbox_message", "retention"),
     ],
 )
 def test_each_loop_logs_an_error(app, caplog, faulty_statements, statement, module):

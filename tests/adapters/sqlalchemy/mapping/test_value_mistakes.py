@@ -109,7 +109,9 @@ def test_a_hand_written_mapping_rejects_an_invariant_of_a_value_object():
         version_id_col=orders.c.version,
     )
     engine = sa.create_engine("sqlite://")
-    app = Application(engine, metadata=orders.metadata, events=[Cancelled], roles=[])
+    app = Application.service(
+        "shop", engine, metadata=orders.metadata, events=[Cancelled], roles=[]
+    )
 
     with app.session() as session, pytest.raises(TypeError, match=r"Size\.is_positive would never"):
         session.add(root(id=1, size=Size(0)))

@@ -15,9 +15,9 @@ from tests.support.durable.service import (
     HOUR,
     TABLES,
     Echo,
+    an_app,
     change,
     on_every_database,
-    plain_app,
 )
 from tests.support.durable.workflow import (
     Begun,
@@ -172,7 +172,7 @@ def test_the_state_is_found_by_the_type_of_its_key(database, kind, key):
 
 
 def test_a_database_without_the_tables_has_no_timers_or_sagas(new_engine, tmp_path):
-    app = plain_app(new_engine(f"sqlite:///{tmp_path}/plain.db"))
+    app = an_app(new_engine(f"sqlite:///{tmp_path}/empty.db"))
     timers, sagas = app.timers, app.sagas
     assert not any([timers.search().entries, timers.backlog().overdue, timers.find("a")])
     assert timers.fire(["a"]) == timers.cancel(["a"]) == 0

@@ -45,7 +45,6 @@ def unstarted(**arguments):
     ("arguments", "options", "problem"),
     [
         ({"archive": False}, {}, "archive=True"),
-        ({"durable": False}, {"concurrency": 2}, "durable=True, archive=True"),
         ({}, {"tables": []}, r"as in tables=\[Revenue\]"),
         ({}, {"tables": Note}, "tables must list"),
         ({}, {"tables": [Note, "totals"]}, "tables must list"),

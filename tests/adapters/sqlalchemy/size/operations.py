@@ -72,7 +72,7 @@ ROUTINE = [
     "resend --since {expired_since} --until {expired_until} --allow-repeats --dry-run",
 ]
 
-PURGES = ["purge --older-than 7d --yes", "purge --older-than 7d --inbox --yes"]
+PURGES = ["purge --older-than 7d --yes"]
 
 # They scan the outbox unless it has the optional index.
 BY_AGGREGATE = [

@@ -63,7 +63,7 @@ class _Series:
 
 
 def add_finished(connection, prefix, count, **times):
-    """Add sent events, with their deliveries and inbox rows."""
+    """Add sent events, with their deliveries."""
     rows = _Series(connection, prefix, count, **times)
     is_busy = rows.number % 3 == 0
     other_order = sa.func.concat(f"{prefix}-order-", rows.number - rows.number % 4)
@@ -77,8 +77,6 @@ def add_finished(connection, prefix, count, **times):
         headers=sa.null(),
         queue_key=sa.case((is_busy, busy_queue), else_=sa.func.md5(other_order)),
     )
-    handled = {"subscriber": "billing", "message_id": rows.message_id, "handled_at": rows.time}
-    rows.insert("inbox_message", handled)
 
 
 def add_sent(connection, prefix, count, **times):

@@ -14,11 +14,11 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import create_async_engine
 
+from pragmatic_ddd.application.consumer.adapter import BrokerAdapter
 from pragmatic_ddd.application.outbox import BrokerHealth, OutboxRelay, OutboxRelayConfig
 from pragmatic_ddd.errors import BrokerUnavailableError, ConfigurationError
 from pragmatic_ddd.ports import Receipt, Reservation
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message
-from pragmatic_ddd_local import InMemoryEventManager
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_table
 from pragmatic_ddd_sqlalchemy.backends.postgresql import notifications as postgresql
 from pragmatic_ddd_sqlalchemy.backends.postgresql.notifications import channel_of
@@ -32,6 +32,7 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.service("postgresql")
 
 DRIVERS = ["psycopg", "psycopg2", "psycopg_async", "asyncpg"]
+LOGGER = "pragmatic_ddd.sqlalchemy.store.notifications"
 HOURLY = OutboxRelayConfig(poll_interval=dt.timedelta(hours=1))
 
 
@@ -46,14 +47,27 @@ class Publisher:
         return Receipt("sent")
 
 
-@attrs.frozen
-class Broker:
-    """An event manager that an application does not recognize as running in process."""
+class SilentBroker(BrokerAdapter):
+    """Accepts every message, and delivers none."""
 
-    manager: InMemoryEventManager
+    config_prefix = "silent"
 
-    def __getattr__(self, name):
-        return getattr(self.manager, name)
+    def connect(self): ...
+
+    def disconnect(self): ...
+
+    def send(self, topic, partition, message):
+        return "sent"
+
+    def receive(self, topic, partition, group):
+        return []
+
+    def acknowledge(self, message): ...
+
+    def has_topic(self, topic):
+        return True
+
+    def create_topic(self, topic): ...
 
 
 @pytest.fixture(scope="module")
@@ -149,7 +163,7 @@ def test_a_commit_wakes_a_sleeping_relay(outbox, writer, monkeypatch):
 @pytest.mark.parametrize("driver", DRIVERS)
 def test_each_driver_notifies_listens_and_reconnects(outbox, writer, driver, caplog):
     wakes = []
-    caplog.set_level(logging.INFO, notifications.__name__)
+    caplog.set_level(logging.INFO, LOGGER)
     with (
         gate() as opened,
         store_on(driver, outbox.table, opened.port) as store,
@@ -172,7 +186,7 @@ def test_each_driver_notifies_listens_and_reconnects(outbox, writer, driver, cap
 def test_a_silent_connection_is_replaced(outbox, driver, monkeypatch, caplog):
     monkeypatch.setattr(listener, "_PROBE_AFTER_SECONDS", 0.05)
     monkeypatch.setattr(listener, "_PROBE_TIMEOUT_SECONDS", 0.3)
-    caplog.set_level(logging.INFO, notifications.__name__)
+    caplog.set_level(logging.INFO, LOGGER)
     wakes = []
     with (
         gate() as opened,
@@ -210,7 +224,7 @@ def test_a_failed_notification_is_retried_and_does_not_fail_the_commit(writer, m
             patch.setattr(postgresql, "_NOTIFY", postgresql.Sql("SELECT pg_notify('', '')"))
             writer.store([a_message()])
             eventually(lambda: "notifying relays failed" in caplog.text)
-            caplog.set_level(logging.INFO, notifications.__name__)
+            caplog.set_level(logging.INFO, LOGGER)
         eventually(lambda: "notifying relays has recovered" in caplog.text)
 
         assert (writer.backlog().pending, count()) == (1, 1)
@@ -297,8 +311,8 @@ def test_an_eager_publisher_without_a_relay_notifies_for_the_rows_it_leaves(tmp_
         app = an_app(
             engine,
             roles="write",
-            durable=False,
-            event_manager=lambda serializer: Broker(InMemoryEventManager(serializer)),
+            event_manager=SilentBroker,
+            topic="shop",
             settings={"outbox.notify": True},
         )
         with app, spy(app.store) as count:

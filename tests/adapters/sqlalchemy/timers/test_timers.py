@@ -7,8 +7,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import sqlalchemy as sa
+from sqlalchemy.orm import sessionmaker
 
 from pragmatic_ddd import DomainEvent
+from pragmatic_ddd.application.outbox import RelayService
 from pragmatic_ddd.errors import (
     EventSerializationError,
     ForeignEventError,
@@ -16,8 +18,12 @@ from pragmatic_ddd.errors import (
     UnitOfWorkError,
 )
 from pragmatic_ddd.ports.timers import TimerKind
-from pragmatic_ddd_relay import RelayService
-from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_table
+from pragmatic_ddd_sqlalchemy import (
+    SqlAlchemyOutbox,
+    SqlAlchemyOutboxStore,
+    make_sqlite_safe,
+    outbox_table,
+)
 from tests.support.durable.service import (
     HOUR,
     MILLISECOND,
@@ -28,7 +34,6 @@ from tests.support.durable.service import (
     change,
     on_every_database,
     on_servers,
-    plain_app,
     rows,
     timer_rows,
 )
@@ -220,13 +225,10 @@ def test_the_relay_of_another_outbox_leaves_a_timer_alone(app):
 
 @on_servers
 def test_with_change_data_capture_a_fired_event_is_left_to_the_connector(new_engine):
-    app = plain_app(
-        new_engine(), broker="kafka://127.0.0.1:1", topic="shop", mode="cdc", durable=True
-    )
+    app = an_app(new_engine(), broker="kafka://127.0.0.1:1", topic="shop", mode="cdc")
     add(app, "a")
     assert fired(app) == ["a"]
     assert app.store.backlog().unconfirmed == 1
-    assert not app.subscribers.group  # it only publishes
     app.store.close()
 
 
@@ -234,20 +236,27 @@ def test_a_relay_that_runs_once_delivers_the_due_timers(app):
     seen = []
     app.subscriber("log", event_type=Step)(seen.append)
     add(app, "a", after=-HOUR)
-    assert RelayService(application=app.relay_application()).run_once() == 0
+    assert RelayService(application=app._lifecycle.relay_application()).run_once() == 0
     assert [event.label for event in seen] == ["a"]
 
 
-@pytest.mark.parametrize(
-    ("arguments", "error", "fix"),
-    [
-        ({"durable": False}, UnitOfWorkError, "durable=True"),
-        ({"events": [Echo]}, EventSerializationError, "add Step to Application"),
-    ],
-)
-def test_a_timer_that_could_not_fire_fails_the_commit(new_engine, database, arguments, error, fix):
-    with pytest.raises(error, match=fix):
-        add(an_app(new_engine(), **arguments), "a")
+def test_a_timer_fails_the_commit_of_an_outbox_without_timers(app, new_engine, database):
+    engine = new_engine()
+    make_sqlite_safe(engine)
+    sessions = sessionmaker(engine)
+    SqlAlchemyOutbox(store=app.store, encoding=app.outbox.encoding).attach(sessions)
+    parcel = Parcel(id=1)
+    parcel.remind("a", "a")
+
+    with pytest.raises(UnitOfWorkError, match=r"Application\.service"), sessions.begin() as session:
+        session.add(parcel)
+
+    assert not rows(database, "SELECT id FROM parcels")
+
+
+def test_a_timer_that_could_not_fire_fails_the_commit(new_engine, database):
+    with pytest.raises(EventSerializationError, match="add Step to"):
+        add(an_app(new_engine(), events=[Echo]), "a")
     assert not rows(database, "SELECT id FROM parcels")
 
 

@@ -7,11 +7,9 @@ import logging
 import pytest
 
 from pragmatic_ddd.application.durable.config import Retry, RetryLater
-from pragmatic_ddd.application.inbox.watermark import new_message_id
 from pragmatic_ddd.application.message_context import AttemptState, current_attempt
 from pragmatic_ddd.errors import (
     ClaimLostError,
-    EventGapError,
     InboxUnavailableError,
     OutboxStoreError,
 )
@@ -20,17 +18,6 @@ from tests.unit.application.durable.builders import a_queue, labels_of, progress
 
 class Busy(RetryLater):
     pass
-
-
-def a_gap():
-    return EventGapError(
-        subscriber="ship",
-        message_id="a1",
-        aggregate=("order", "a"),
-        place="3",
-        previous="2",
-        last="",
-    )
 
 
 def caused_by(cause, error):
@@ -146,23 +133,22 @@ def test_a_failure_is_stored_with_its_time_and_the_handlers_frames(harness, simu
 
 
 @pytest.mark.parametrize(
-    ("error", "is_gap", "is_cancelled"),
+    ("error", "is_cancelled"),
     [
-        (ValueError(), False, False),
-        (a_gap(), True, False),
-        (asyncio.CancelledError(), False, True),
-        (concurrent.futures.CancelledError(), False, True),
-        (caused_by(asyncio.CancelledError(), TimeoutError()), False, False),
+        (ValueError(), False),
+        (asyncio.CancelledError(), True),
+        (concurrent.futures.CancelledError(), True),
+        (caused_by(asyncio.CancelledError(), TimeoutError()), False),
     ],
-    ids=["error", "gap", "cancelled task", "cancelled future", "asyncio timeout"],
+    ids=["error", "cancelled task", "cancelled future", "asyncio timeout"],
 )
-def test_a_result_shows_a_gap_or_a_cancellation(harness, error, is_gap, is_cancelled):
+def test_a_result_shows_a_cancellation(harness, error, is_cancelled):
     queue = a_queue()
     harness.actions["a1"] = error
 
     harness.process([queue])
 
-    assert (queue.result.is_gap, queue.result.is_cancelled) == (is_gap, is_cancelled)
+    assert queue.result.is_cancelled is is_cancelled
 
 
 @pytest.mark.parametrize(
@@ -215,20 +201,20 @@ def test_an_error_keeps_its_frames_only_until_it_is_reported(harness, keeps_trac
 
 
 @pytest.mark.parametrize(
-    ("history", "state", "new_id"),
+    ("history", "state"),
     [
-        ({"topic": "orders"}, AttemptState("orders", 1, was_interrupted=False), "a1"),
-        ({"attempts": 2, "failures": 5}, AttemptState("", 3, was_interrupted=False), None),
-        ({"takeovers": 1}, AttemptState("", 1, was_interrupted=True), None),
+        ({"topic": "orders"}, AttemptState("orders", 1, was_interrupted=False)),
+        ({"attempts": 2, "failures": 5}, AttemptState("", 3, was_interrupted=False)),
+        ({"takeovers": 1}, AttemptState("", 1, was_interrupted=True)),
     ],
 )
-def test_a_handler_sees_the_history_of_its_delivery(harness, history, state, new_id):
+def test_a_handler_sees_the_history_of_its_delivery(harness, history, state):
     seen = []
-    harness.actions["a1"] = lambda: seen.append((current_attempt.get(), new_message_id.get()))
+    harness.actions["a1"] = lambda: seen.append(current_attempt.get())
 
     harness.process(queues("a1", **history))
 
-    assert seen == [(state, new_id)]
+    assert seen == [state]
 
 
 def test_no_call_starts_after_the_lease_has_expired(harness, simulation):
@@ -255,13 +241,10 @@ def test_a_success_that_cannot_be_marked_is_left_to_the_release(harness):
     [
         ({"is_ordered": False}, (1, None)),
         ({"is_ordered": True}, (0, "wait 0.5 s")),
-        ({"is_ordered": False, "has_inbox": True}, (0, "wait 0.5 s")),
     ],
     ids=str,
 )
-def test_a_success_after_a_takeover_counts_only_without_an_order_and_an_inbox(
-    harness, options, expected
-):
+def test_a_success_after_a_takeover_counts_only_without_an_order(harness, options, expected):
     claimed = queues("a1")
     harness.store.lost.add("a1")
 

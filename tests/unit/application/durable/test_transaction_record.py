@@ -7,7 +7,6 @@ import pytest
 from pragmatic_ddd.application.durable.calls import current_call
 from pragmatic_ddd.application.durable.transaction_record import UNDONE_COMMIT
 from pragmatic_ddd.errors import InboxUnavailableError, OutboxStoreError, UnitOfWorkError
-from pragmatic_ddd.ports.deliveries import OpenMark
 from tests.unit.application.durable.builders import a_queue, labels_of, progress, queues
 
 
@@ -22,12 +21,12 @@ def fail_after(harness, step, error=None):
 
 
 def marking(claimed):
-    marks = [OpenMark(delivery) for queue in claimed for delivery in queue.deliveries]
+    marks = [delivery for queue in claimed for delivery in queue.deliveries]
     return lambda call: call.transaction.note_marks(marks)
 
 
 def open_marks(queue):
-    return labels_of(mark.delivery for mark in queue.result.open_marks)
+    return labels_of(queue.result.open_marks)
 
 
 def test_a_failure_after_an_early_commit_makes_dead_letters_of_the_whole_batch(harness):

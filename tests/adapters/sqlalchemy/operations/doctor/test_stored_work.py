@@ -18,14 +18,12 @@ from tests.support.durable.service import (
     GROUP,
     HOUR,
     MILLISECOND,
-    PLAIN_GROUP,
     TABLES,
     Echo,
     Step,
     an_app,
     change,
     on_every_database,
-    plain_app,
 )
 from tests.support.durable.store_steps import events
 from tests.support.durable.workflow import Begun, a_saga_app, idle, send
@@ -38,6 +36,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:'click[.]:DeprecationWarning")
 BROKER = {"broker": "redis://127.0.0.1:63799", "topic": "shop", "group": "shop"}  # never contacted
 SUBSCRIPTION = TABLES.subscriptions.c
 DELIVERY = TABLES.deliveries.c
+OUTBOX_GROUP = "outbox_message"  # stored data may have the name of the outbox as its group
 TICK = Echo(aggregate_id="tick", label="")
 
 
@@ -46,9 +45,9 @@ def release(new_engine):
     """Create an application whose subscriber ``ship`` handles ``Step``."""
     apps = []
 
-    def create(elsewhere="", new_app=an_app, **arguments):
+    def create(elsewhere="", **arguments):
         settings = {"durable.served-elsewhere": elsewhere}
-        app = new_app(new_engine(), settings, **({"durable": True} | arguments))
+        app = an_app(new_engine(), settings, **arguments)
         app.subscriber("ship", event_type=Step)(lambda _: None)
         apps.append(app)
         return app
@@ -168,31 +167,32 @@ def test_a_withdrawn_event_is_shown_without_the_code(release, store, database, c
     assert app.subscribers.status()[0].activity == "no_worker"
 
 
-def test_a_first_broker_leaves_the_group_of_the_outbox_behind(release, store, database, run):
-    store("a1", name="mail", group=PLAIN_GROUP)
+def test_a_stored_group_with_the_name_of_the_outbox_is_left_behind(release, store, database, run):
+    store("a1", name="mail", group=OUTBOX_GROUP)
     store(group="shop")
     keep_serving(database)
-    app = release(new_app=plain_app, **BROKER)
+    app = release(**BROKER)
 
-    (finding,) = findings(app)
+    of_the_group, finding = findings(app)
 
+    assert "whose work would be left behind" in of_the_group.problem
     assert "1 unfinished event" in finding.problem
-    assert f"subscribers move --from-group {PLAIN_GROUP}" in finding.fix
+    assert f"subscribers move --from-group {OUTBOX_GROUP}" in finding.fix
     assert run(app, "status --check").code == 1
-    assert findings(release(PLAIN_GROUP, new_app=plain_app, **BROKER)) == []
+    assert findings(release(OUTBOX_GROUP, **BROKER)) == []
 
 
 def test_a_group_that_runs_concurrently_is_another_service(release, store, database):
     store("a1", group="billing")
     store(name="bill", group="billing")
-    app = release(new_app=plain_app)  # a service must list the others in served-elsewhere
+    app = release(**BROKER)  # without a broker, a service must list the others
     assert len(findings(app)) == 1
 
-    store(group=PLAIN_GROUP)
+    store()
     keep_serving(database)
     assert findings(app) == []
 
-    for stopped in (PLAIN_GROUP, "billing"):
+    for stopped in (GROUP, "billing"):
         keep_serving(database)
         stop_serving(database, SUBSCRIPTION.consumer_group == stopped)
         assert len(findings(app)) == 1

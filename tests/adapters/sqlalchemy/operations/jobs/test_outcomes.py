@@ -13,11 +13,11 @@ from tests.adapters.sqlalchemy.operations.shop import RETRY
 from tests.support.databases import user_with
 from tests.support.durable.service import (
     HOUR,
+    an_app,
     change,
     on_every_database,
     on_postgresql,
     pass_time,
-    plain_app,
     publish,
 )
 from tests.support.durable.store_steps import claim, events
@@ -122,8 +122,8 @@ def test_only_the_own_group_counts_unless_none_is_given(shop):
 
 def test_a_database_without_the_durable_tables_has_only_the_outbox(new_engine, tmp_path):
     metadata = sa.MetaData()
-    app = plain_app(new_engine(f"sqlite:///{tmp_path}/shop.db"), metadata=metadata)
-    metadata.create_all(app.engine)
+    app = an_app(new_engine(f"sqlite:///{tmp_path}/shop.db"), metadata=metadata)
+    metadata.tables["outbox_message"].create(app.engine)
     publish(app, "a1")
 
     (view,) = app.jobs.search({"label": "a1"}).jobs

@@ -5,6 +5,7 @@ import pytest
 from pragmatic_ddd_sqlalchemy.operations.moving.move import SubscriberMove
 from tests.adapters.sqlalchemy.operations.moving.test_moves import (
     BROKER,
+    OUTBOX_GROUP,
     RENAME,
     RENAME_SAGA,
     add_instance,
@@ -20,7 +21,7 @@ from tests.adapters.sqlalchemy.operations.moving.test_moves import (
     store_of,
     take,
 )
-from tests.support.durable.service import GROUP, PLAIN_GROUP, plain_app, rows
+from tests.support.durable.service import GROUP, rows
 from tests.support.durable.store_steps import finish
 from tests.support.durable.workflow import Begun, Trip, a_saga_app, idle, send
 
@@ -86,9 +87,9 @@ def test_only_a_saga_is_renamed_to_a_saga(new_engine, renamed_saga_app, command)
 
 @pytest.mark.parametrize(("unchanged", "option"), [(["ship"], ""), ([], "--force")])
 def test_one_release_adds_a_broker_and_renames(unchanged, option, store_of, release, command):
-    receive(store_of(PLAIN_GROUP, "old", *unchanged), "a1 a2")
-    app = release("new", *unchanged, new_app=plain_app, **BROKER)
-    move = f"move --from-group {PLAIN_GROUP}"
+    receive(store_of(OUTBOX_GROUP, "old", *unchanged), "a1 a2")
+    app = release("new", *unchanged, **BROKER)
+    move = f"move --from-group {OUTBOX_GROUP}"
 
     command(app, RENAME).assert_error(1, f"{move} --app release:app`")
     assert command(app, f"{move} --yes {option}").code == 0

@@ -16,12 +16,11 @@ from pragmatic_ddd.ports.deliveries import DeliveryResult, DeliveryStatus, Regis
 from pragmatic_ddd.ports.message_headers import PREVIOUS_PLACE
 from pragmatic_ddd_app import RateLimit, Retry
 from pragmatic_ddd_app.moves import ApplicationMoves
-from pragmatic_ddd_sqlalchemy import inbox_table, read_model_table, watermark_table
+from pragmatic_ddd_sqlalchemy import read_model_table
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
 from pragmatic_ddd_sqlalchemy.deliveries.turn_schedule import SqlAlchemyTurnSchedule
 from pragmatic_ddd_sqlalchemy.durable.tables import burst_table, hashed_key, rate_limit_table
-from pragmatic_ddd_sqlalchemy.inbox.group_records import GroupRecords, NameUse
 from pragmatic_ddd_sqlalchemy.operations.moving import deliveries, sagas
 from pragmatic_ddd_sqlalchemy.read_models.states import ReadModelPhase, start_of
 from tests.adapters.app.handlers.test_handler_timeouts import ASYNC_DRIVERS
@@ -30,9 +29,7 @@ from tests.support.databases import EVERY_DATABASE
 from tests.support.durable.service import (
     GROUP,
     HOUR,
-    PLAIN_GROUP,
     TABLES,
-    Base,
     Echo,
     Step,
     an_app,
@@ -40,7 +37,6 @@ from tests.support.durable.service import (
     on_every_database,
     on_postgresql,
     pass_time,
-    plain_app,
     publish,
     rows,
 )
@@ -64,8 +60,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:'click[.]:DeprecationWarning")
 RENAME = "rename old new --yes"
 RENAME_SAGA = "rename durable.trip durable.tour --yes"
 BROKER = {"broker": "redis://127.0.0.1:63799", "topic": "shop", "group": "shop"}  # never started
-INBOX = inbox_table(Base.metadata)
-WATERMARKS = watermark_table(Base.metadata)
+OUTBOX_GROUP = "outbox_message"  # stored data may have the name of the outbox as its group
 SLOW_SERVERS = [
     pytest.param(*server.values, marks=[*server.marks, pytest.mark.slow])
     for server in EVERY_DATABASE[1:]
@@ -126,12 +121,11 @@ def store_of(transactions):
 
 @pytest.fixture
 def release(new_engine, request):
-    def create(*names, inbox=False, new_app=an_app, **arguments):
-        app = new_app(new_engine(), **({"durable": True} | arguments))
+    def create(*names, **arguments):
+        app = an_app(new_engine(), **arguments)
         request.addfinalizer(app.store.close)
         for name in names:
-            handler = (lambda event, session: None) if inbox else (lambda event: None)
-            app.subscriber(name, event_type=Step, inbox=inbox)(handler)
+            app.subscriber(name, event_type=Step)(lambda _: None)
         return app
 
     return create
@@ -182,19 +176,17 @@ def test_a_rename_takes_over_the_claims_of_a_stopped_worker(store_of, release, c
 
 @slow_on_servers
 def test_a_move_takes_the_whole_group_and_can_be_undone(store_of, release, command):
-    old = store_of(PLAIN_GROUP, "ship")
+    old = store_of(OUTBOX_GROUP, "ship")
     register(old, "mail", is_ordered=False)
     receive(old, "a1 a2")
 
-    result = command(
-        release("ship", new_app=plain_app, **BROKER), f"move --from-group {PLAIN_GROUP} --yes"
-    )
+    result = command(release("ship", **BROKER), f"move --from-group {OUTBOX_GROUP} --yes")
 
     assert "includes mail, which --app does not declare" in result.err
     receive(store_of("shop"), "a1 a3")
     with pytest.raises(ConfigurationError, match="subscribers move --from-group shop"):
-        release("ship", new_app=plain_app).start()
-    assert command(release("ship", new_app=plain_app), "move --from-group shop --yes").code == 0
+        release("ship", group=OUTBOX_GROUP).start()
+    assert command(release("ship", group=OUTBOX_GROUP), "move --from-group shop --yes").code == 0
     assert backlog(old, "ship") == ["a1 a2 a3"]
     assert backlog(old, "mail") == ["a1", "a2", "a3"]
 
@@ -224,7 +216,7 @@ def test_dead_letters_delays_pauses_and_dependencies_are_kept(store_of, release,
 @on_every_database
 @pytest.mark.parametrize("is_move", [False, True], ids=["rename", "move"])
 def test_a_retrying_event_keeps_its_due_time(is_move, store_of, release, command, database):
-    old = store_of(PLAIN_GROUP if is_move else GROUP, "old")
+    old = store_of(OUTBOX_GROUP if is_move else GROUP, "old")
     receive(old, "a1 a2 b1 b2")
     queues = take(old, "old")
     for queue in queues:
@@ -240,7 +232,7 @@ def test_a_retrying_event_keeps_its_due_time(is_move, store_of, release, command
     before = rows(database, due_times)
 
     if is_move:
-        result = command(release("old", **BROKER), f"move --from-group {PLAIN_GROUP} --yes")
+        result = command(release("old", **BROKER), f"move --from-group {OUTBOX_GROUP} --yes")
         store, name = store_of("shop"), "old"
     else:
         result = command(release("new"), RENAME)
@@ -487,72 +479,6 @@ def test_the_old_name_can_be_used_again(reason, store_of, release, command, data
         idle(app)
 
     assert ("old", "DONE") in rows(database, "SELECT subscriber, status FROM durable_delivery")
-
-
-@on_every_database
-def test_the_later_watermark_is_kept(store_of, release, command, database):
-    store_of(GROUP, "old")
-    stored = {"old": {"a": 1, "b": 5, "c": 2}, "new": {"b": 3, "c": 4}, "other": {"b": 1, "c": 9}}
-    for name, versions in stored.items():
-        for key, version in versions.items():
-            place = {"epoch": 0, "aggregate_version": version, "event_index": version}
-            aggregate = {"aggregate_type": "order", "aggregate_id": key}
-            insert(database, WATERMARKS, subscriber=name, handled_at=now(), **aggregate, **place)
-
-    assert command(release("new", inbox="watermark"), RENAME).code == 0
-
-    query = "SELECT subscriber, event_index FROM inbox_watermark ORDER BY subscriber, aggregate_id"
-    assert rows(database, query) == [("new", 1), ("new", 5), ("new", 4), ("other", 1), ("other", 9)]
-
-
-def record_group(database, group, name):
-    with database.begin() as connection:
-        GroupRecords(INBOX, group).refresh(connection, [NameUse(name, [Step.event_type])])
-
-
-@pytest.mark.parametrize(
-    ("neighbor", "namespace", "expected"),
-    [
-        (None, None, "namespace:shop:old new"),
-        ("durable", None, "namespace:shop:old new old"),
-        ("recorded", None, "namespace:shop:old new old"),
-        ("recorded", "shop", "namespace:shop:new old"),
-    ],
-)
-def test_inbox_rows_stay_for_another_service(
-    neighbor, namespace, expected, *, store_of, release, command, database
-):
-    store_of(GROUP, "old")
-    if neighbor == "durable":
-        store_of("other", "old")
-    elif neighbor == "recorded":
-        record_group(database, "other", "old")
-    for name in ("old", "namespace:shop:old"):
-        insert(database, INBOX, subscriber=name, message_id="a1", handled_at=now())
-    settings = {"inbox.namespace": namespace} if namespace else {}
-
-    assert command(release("new", inbox=True, settings=settings), RENAME).code == 0
-
-    found = rows(database, "SELECT subscriber FROM inbox_message WHERE message_id = 'a1'")
-    assert sorted(name for (name,) in found) == expected.split()
-
-
-def test_the_inbox_name_of_another_service_is_rejected(store_of, release, command, database):
-    store_of(GROUP, "old")
-    record_group(database, "other", "new")
-
-    command(release("new", inbox=True), RENAME).assert_error(1, "already uses the inbox name")
-
-
-def test_a_move_replaces_the_inbox_group_record(store_of, release, command, database):
-    store_of("former", "ship")
-    record_group(database, "former", "ship")
-    insert(database, INBOX, subscriber="ship", message_id="a1", handled_at=now())
-
-    command(release("ship", inbox=True, **BROKER), "move --from-group former --yes")
-
-    keys = rows(database, "SELECT message_id FROM inbox_message")
-    assert {key.split()[-1] for (key,) in keys} == {"a1", "shop"}
 
 
 @pytest.fixture

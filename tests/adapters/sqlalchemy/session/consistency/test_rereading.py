@@ -114,7 +114,9 @@ ON_DISK = {"host": "a", "disk_id": 1}
 @pytest.fixture(scope="module", params=EVERY_DATABASE)
 def app(request, tmp_path_factory):
     with own_database(request.param, tmp_path_factory.mktemp("rereading")) as url:
-        app = Application(sa.create_engine(url), metadata=sa.MetaData(), events=[Mounted], roles=[])
+        app = Application.service(
+            "shop", sa.create_engine(url), metadata=sa.MetaData(), events=[Mounted], roles=[]
+        )
         Base.metadata.create_all(app.engine)
         with app.session() as session:
             nodes = {1: Node(id=1, nodes={File(id=2, size=2)}), 3: File(id=3, size=2)}

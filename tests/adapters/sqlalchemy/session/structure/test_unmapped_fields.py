@@ -39,7 +39,9 @@ def reported(new_engine, caplog):
     """Return a function that lists the fields that both the start and ``doctor`` name."""
 
     def start(metadata):
-        with Application(new_engine(), metadata=metadata, events=[Noted], roles=[]) as app:
+        with Application.service(
+            "shop", new_engine(), metadata=metadata, events=[Noted], roles=[]
+        ) as app:
             names = names_in(caplog.messages)
             assert names_in(finding.problem for finding in app.diagnose()) == names
         return names
@@ -160,7 +162,9 @@ def test_a_child_that_is_imported_after_the_start_is_reported_with_the_first_eve
         rooms = orm.relationship("Room")
         stars: int = 0
 
-    with Application(new_engine(), metadata=base.metadata, events=[Noted], roles=[]) as app:
+    with Application.service(
+        "shop", new_engine(), metadata=base.metadata, events=[Noted], roles=[]
+    ) as app:
 
         class Room(base):
             __tablename__ = "rooms"

@@ -60,7 +60,7 @@ def tables(database):
 
 
 def an_app(engine):
-    return Application(engine, metadata=sa.MetaData(), events=[Opened, Recounted], durable=True)
+    return Application.service("shop", engine, metadata=sa.MetaData(), events=[Opened, Recounted])
 
 
 def open_tab(session, tab_id="t"):
@@ -149,7 +149,9 @@ def test_an_async_session_advances_the_root(database):
 @pytest.mark.parametrize("database", ["postgresql"], indirect=True)
 def test_a_concurrent_change_of_a_child_is_not_overwritten(new_engine, database):
     app = an_app(new_engine())
-    other_process = Application(new_engine(), metadata=sa.MetaData(), events=[Recounted], roles=[])
+    other_process = Application.service(
+        "shop", new_engine(), metadata=sa.MetaData(), events=[Recounted], roles=[]
+    )
 
     def refill_concurrently():
         with other_process.unit_of_work() as work:
