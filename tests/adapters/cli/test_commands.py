@@ -22,6 +22,7 @@ from pragmatic_ddd_cli import main
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, create_sqlite_engine, metadata
 from tests.adapters.sqlalchemy.operations.test_outbox_operations import claim, fail, send
 from tests.support.databases import OutboxDatabase, own_database
+from tests.support.durable.service import TABLES
 from tests.support.script import child_environment
 
 # The oldest supported typer imports names that click has deprecated.
@@ -268,16 +269,10 @@ def test_an_application_is_imported_from_the_current_directory(cli, module, name
         return cli(words, "--app", f"{module}:{name}", "--json")
 
     assert "shop.db does not exist" in call("status").err
-    assert len(call("schema --create").json["created"]) == 3
-    with sa.create_engine("sqlite:///shop.db", poolclass=sa.NullPool).begin() as connection:
-        connection.exec_driver_sql(
-            "INSERT INTO inbox_message VALUES ('printer', 'old', '2020-01-01 00:00:00.000000'), "
-            "('printer', 'new', strftime('%Y-%m-%d %H:%M:%f', 'now'))"
-        )
+    created = call("schema --create").json["created"]
 
+    assert created == ["outbox_message", *(table.name for table in TABLES)]
     assert call("status").json["pending"] == 0
-    purged = call("purge --inbox --older-than 30d --yes").json
-    assert (purged["matched"], purged["changed"]) == (1, 1)
 
 
 def test_the_printed_schema_creates_valid_tables(cli):
@@ -321,9 +316,9 @@ def test_the_printed_schema_creates_valid_tables(cli):
         ("skip a-1 --reason=", 2, "--reason"),
         ("resend --since 2999-01-01", 2, "--since must not be after"),
         ("purge --older-than 7", 2, "--older-than: expected a duration"),
-        ("purge --older-than 7d --inbox", 2, "--inbox needs --app"),
         ("schema --dialect oracle", 2, "unsupported database 'oracle'"),
         ("run", 2, "run needs --app"),
+        ("run --app a:b --log-level loud", 2, "--log-level"),
         ("run --app a:b --database sqlite:///shop.db", 2, "run needs --app"),
         ("run --app a:b --once --roles consume", 2, "--once runs only the relay"),
         ("run --app a:b --once --health-port 0", 2, "--once runs only the relay"),
@@ -350,9 +345,8 @@ def test_an_unreachable_database_gives_one_line(cli, driver):
         cli("status --database", url).assert_error(1, "127.0.0.1")
 
 
-@pytest.mark.parametrize("name", ["Shop", "injected"])
-def test_a_factory_may_be_a_subclass_or_a_decorated_function(cli, module, name):
-    result = cli("schema --app", f"{module}:{name}")
+def test_a_factory_may_be_a_decorated_function(cli, module):
+    result = cli("schema --app", f"{module}:injected")
 
     assert result.code == 0, result.err
     assert "CREATE TABLE" in result.out
@@ -392,8 +386,9 @@ def test_without_the_extra_the_command_says_how_to_install_it(cli, monkeypatch):
 
 
 def test_a_missing_broker_library_is_a_usage_error(cli, module, monkeypatch):
-    monkeypatch.setenv("ROCKETMQ_LIBRARY", "/nowhere/librocketmq.so")
     cli("schema --create --app", f"{module}:app")
+    monkeypatch.setenv("ROCKETMQ_SENDER", "native")
+    monkeypatch.setenv("ROCKETMQ_LIBRARY", "/nowhere/librocketmq.so")
 
     result = cli("run --app", f"{module}:create_on_rocketmq")
 

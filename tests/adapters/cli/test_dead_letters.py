@@ -9,9 +9,11 @@ import sqlalchemy as sa
 
 from pragmatic_ddd import DomainEvent
 from pragmatic_ddd_app import Application
+from pragmatic_ddd_redis import RedisConfig, RedisStreamsEventManager
 from pragmatic_ddd_sqlalchemy.operations import MessageFilter
 from tests.adapters.cli.test_commands import cli
 from tests.adapters.redis.conftest import client, group, topic
+from tests.support.brokers.topics import only
 from tests.support.shops.redis import server_address
 from tests.support.waiting import eventually
 
@@ -29,31 +31,38 @@ class Paid(DomainEvent, name="shop.order.paid"):
 
 @pytest.fixture
 def shop(tmp_path, topic, group, monkeypatch):
-    """A running service, importable as ``shop:app``, that has given up on three events."""
+    """A running service, importable as ``shop:app``, whose group has three dead letters.
+
+    A hand-wired consumer leaves them, because a durable subscriber's stay in the database.
+    """
     url = "redis://{}:{}/0".format(*server_address())
-    engine, metadata = sa.create_engine(f"sqlite:///{tmp_path}/shop.db"), sa.MetaData()
-    settings = {"redis.max-attempts": 1, "redis.partitions": 1}
-    app = Application(
+    engine = sa.create_engine(f"sqlite:///{tmp_path}/shop.db")
+    metadata = sa.MetaData()
+    app = Application.service(
+        "shop",
         engine,
         metadata=metadata,
         events=[Paid],
         broker=url,
         topic=topic,
         group=group,
-        settings=settings,
+        settings={"redis.partitions": 1},
     )
     metadata.create_all(engine)
     shop = types.SimpleNamespace(app=app, url=url, shelves=set(), packed=[])
 
-    @app.subscriber("packing", inbox=True)
-    def pack(event: Paid, _session):
+    def pack(event: Paid):
         if event.sku not in shop.shelves:
             raise LookupError(f"no shelf for {event.sku}")
         shop.packed.append(event.aggregate_id)
 
+    config = RedisConfig(url=url, consumer_group=group, max_attempts=1, partitions=1)
+    consumer = RedisStreamsEventManager(config, app.outbox.encoding.serializer, only(topic))
+    consumer.register_subscriber("packing", Paid, pack)
+
     monkeypatch.setitem(sys.modules, "shop", shop)
     monkeypatch.setenv("PRAGMATIC_DDD_APP", "shop:app")
-    with app:
+    with consumer, app:
         for count, (key, sku) in enumerate([("a", "pot"), ("b", "pot"), ("c[red]", "cup")], 1):
             with app.session() as session, session.begin():
                 app.outbox.recorder(session).record("order", key, Paid(aggregate_id=key, sku=sku))

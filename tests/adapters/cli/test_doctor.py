@@ -10,19 +10,31 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 
 from pragmatic_ddd.testing.messages import a_message
+from pragmatic_ddd_rabbitmq import RabbitMqConfig, RabbitMqEventManager
 from pragmatic_ddd_sqlalchemy import metadata
 from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS
-from tests.adapters.app.shop import Paid, plain_app
+from tests.adapters.app.shop import Paid, an_app
 from tests.adapters.cli.test_commands import cli, module, pytestmark, store
 from tests.adapters.rabbitmq.space import a_space
 from tests.adapters.redis.conftest import client, group, topic
 from tests.adapters.sqlalchemy.operations.test_outbox_operations import fail
 from tests.support import servers
+from tests.support.brokers.topics import only
+from tests.support.custom_broker import custom_broker
 from tests.support.databases import EVERY_DATABASE, own_database
 from tests.support.shops.redis import a_client
 from tests.support.tcp_gate import TcpGate
 
 __all__ = ["cli", "client", "group", "module", "pytestmark", "store", "topic"]
+
+
+def app_on(store, **arguments):
+    """Return a service on the store's database, and create its other tables."""
+    tables = sa.MetaData()
+    engine = sa.create_engine(store.engine.url, poolclass=sa.NullPool)
+    app = an_app(engine, metadata=tables, **arguments)
+    tables.create_all(engine)
+    return app
 
 
 @pytest.mark.parametrize("name", EVERY_DATABASE)
@@ -61,6 +73,7 @@ def test_a_warning_fails_only_with_strict_and_stays_text(cli, store):
 
 
 def test_an_event_that_the_code_cannot_decode_stops_a_deploy(cli, store, module, monkeypatch):
+    cli(f"schema --create --app {module}:app")
     assert cli(f"doctor --strict --app {module}:create_async").code == 0
     store.store([a_message("m1")])
     monkeypatch.setenv("FORCE_COLOR", "1")
@@ -75,9 +88,8 @@ def test_an_event_that_the_code_cannot_decode_stops_a_deploy(cli, store, module,
 
 @pytest.mark.service("redis")
 def test_the_lag_of_the_group_is_listed_for_each_topic(cli, store, monkeypatch, topic, group):
-    engine = sa.create_engine(store.engine.url, poolclass=sa.NullPool)
     arguments = {"broker": servers.redis_url(), "topic": topic, "group": group}
-    app = plain_app(engine, metadata=sa.MetaData(), roles="write", **arguments)
+    app = app_on(store, roles="write", **arguments)
     app.subscriber("packing", event_type=Paid)(lambda _: None)
     monkeypatch.setitem(sys.modules, "lagging", types.SimpleNamespace(app=app))
     app.start(roles="consume")  # creates the group
@@ -98,9 +110,9 @@ def test_the_lag_of_the_group_is_listed_for_each_topic(cli, store, monkeypatch, 
 @pytest.mark.parametrize(
     ("missing", "option", "expected"),
     [
-        ("inbox_message", "", "warning"),
-        ("inbox_message", "--roles consume", "error"),
-        ("inbox_message", "--roles write", "ok"),
+        ("durable_delivery", "", "warning"),
+        ("durable_delivery", "--roles consume", "error"),
+        ("durable_delivery", "--roles write", "ok"),
         ("outbox_message", "", "error"),
     ],
 )
@@ -109,9 +121,9 @@ def test_a_role_that_only_a_worker_takes_gets_warnings(
 ):
     engine = sa.create_engine(f"sqlite:///{tmp_path}/own.db", poolclass=sa.NullPool)
     tables = sa.MetaData()
-    app = plain_app(engine, metadata=tables, roles=[])
+    app = an_app(engine, metadata=tables, roles=[], event_manager=custom_broker("orders"))
 
-    @app.subscriber("packing", inbox=True)
+    @app.subscriber("packing")
     def pack(event: Paid, session: orm.Session): ...
 
     tables.create_all(engine)
@@ -126,7 +138,6 @@ def test_a_role_that_only_a_worker_takes_gets_warnings(
 
 @pytest.mark.service("rabbitmq")
 def test_a_lag_without_the_prefetched_events_says_so(cli, store, monkeypatch):
-    engine = sa.create_engine(store.engine.url, poolclass=sa.NullPool)
     started, finish = threading.Event(), threading.Event()
 
     def hang(_):
@@ -135,11 +146,17 @@ def test_a_lag_without_the_prefetched_events_says_so(cli, store, monkeypatch):
 
     with a_space() as space:
         arguments = {"broker": space.client.url, "topic": space.exchange, "group": space.group}
-        app = plain_app(engine, metadata=sa.MetaData(), **arguments)
-        app.subscriber("packing", event_type=Paid)(hang)
+        app = app_on(store, **arguments)
+        app.subscriber("packing", event_type=Paid)(lambda _: None)
         monkeypatch.setitem(sys.modules, "stuck", types.SimpleNamespace(app=app))
-        with app:
-            app.event_manager.publish(Paid(aggregate_id=1, cents=1))
+        # The application's own consumer would acknowledge the event once it is stored.
+        config = RabbitMqConfig(url=space.client.url, consumer_group=space.group)
+        consumer = RabbitMqEventManager(
+            config, app.outbox.encoding.serializer, only(space.exchange)
+        )
+        consumer.register_subscriber("packing", Paid, hang)
+        with consumer:
+            consumer.publish(Paid(aggregate_id=1, cents=1))
             assert started.wait(60)
             text = cli("doctor --app stuck:app")
             finish.set()
@@ -167,9 +184,8 @@ def test_an_invalid_option_is_named(cli, store, option):
 def test_expired_messages_are_an_error_although_the_code_lacks_the_role_consume(
     cli, store, monkeypatch, topic, group
 ):
-    engine = sa.create_engine(store.engine.url, poolclass=sa.NullPool)
     arguments = {"broker": servers.redis_url(), "topic": topic, "group": group}
-    app = plain_app(engine, metadata=sa.MetaData(), roles="write", **arguments)
+    app = app_on(store, roles="write", **arguments)
     app.subscriber("packing", event_type=Paid)(lambda _: None)
     monkeypatch.setitem(sys.modules, "expired", types.SimpleNamespace(app=app))
     app.start(roles="write")

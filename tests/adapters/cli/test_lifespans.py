@@ -35,13 +35,10 @@ def steps():
     return Path("steps").read_text().split()
 
 
-@pytest.mark.parametrize(
-    "command", ["pragmatic_ddd_cli run", "pragmatic_ddd_relay run"], ids=["cli", "relay"]
-)
 @pytest.mark.extended
-def test_a_signal_lets_the_job_finish_before_the_clean_up(command):
+def test_a_signal_lets_the_job_finish_before_the_clean_up():
     done = subprocess.run(
-        [sys.executable, "-m", *command.split(), "--app", f"{SERVICE}:worker"],
+        [sys.executable, "-m", "pragmatic_ddd_cli", "run", "--app", f"{SERVICE}:worker"],
         env=child_environment(STOP_IN_JOB="1"),
         capture_output=True,
         text=True,

@@ -1,11 +1,10 @@
-"""The command lines never repeat a password. All addresses are closed loopback ports."""
+"""The command line never repeats a password. All addresses are closed loopback ports."""
 
 import pytest
 
 from pragmatic_ddd_cli import main
 from pragmatic_ddd_cli.targets import opened
 from pragmatic_ddd_cli.terminal import CommandError
-from pragmatic_ddd_relay import command_line
 from tests.support.passwords import assert_hidden, passwords
 
 # The oldest supported typer imports names that click has deprecated.
@@ -65,20 +64,13 @@ def test_valid_options_may_follow_a_password():
     assert (url.query["password"], url.query["sslmode"]) == ("a&b", "require")
 
 
-@pytest.mark.parametrize("words", ["{}", "status {}", "status --app {}", "status --app={}"])
+@pytest.mark.parametrize(
+    "words",
+    ["{}", "status {}", "status --app {}", "status --app={}", "run --app shop:app --database={}"],
+)
 def test_a_url_in_the_wrong_place_is_not_repeated(words, capsys):
     for password in passwords(5):
         url = f"postgresql://ops:{password}@127.0.0.1:1/shop"
 
         assert main([word.replace("{}", url) for word in words.split()]) == 2
-        assert_hidden(password, capsys.readouterr().err)
-
-
-@pytest.mark.parametrize("words", ["{}", "run --app shop:app --database={}"])
-def test_the_relay_does_not_repeat_a_url(words, capsys):
-    for password in passwords(5):
-        url = f"postgresql://ops:{password}@127.0.0.1:1/shop"
-
-        with pytest.raises(SystemExit):
-            command_line.main([word.replace("{}", url) for word in words.split()])
         assert_hidden(password, capsys.readouterr().err)

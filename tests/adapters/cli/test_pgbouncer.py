@@ -50,9 +50,9 @@ def pooled_url(direct, tmp_path):
         yield sa.make_url(pool.url).set(database=url.database)
 
 
-def pooled_app(engine, direct, *, durable):
+def pooled_app(engine, direct):
     metadata = sa.MetaData()
-    app = an_app(engine, metadata=metadata, durable=durable)
+    app = an_app(engine, metadata=metadata)
     metadata.create_all(direct)
     return app
 
@@ -74,8 +74,7 @@ def test_commands_can_be_repeated_through_pgbouncer(direct, pooled_url, driver, 
     assert column(pooled, "SELECT name FROM pg_prepared_statements") == []
 
 
-@pytest.mark.parametrize("durable", [False, True])
-def test_an_asyncpg_application_delivers_with_the_documented_settings(direct, pooled_url, durable):
+def test_an_asyncpg_application_delivers_with_the_documented_settings(direct, pooled_url):
     engine = create_async_engine(
         pooled_url.set(drivername="postgresql+asyncpg"),
         connect_args={
@@ -84,7 +83,7 @@ def test_an_asyncpg_application_delivers_with_the_documented_settings(direct, po
             "prepared_statement_name_func": lambda: "",
         },
     )
-    app = pooled_app(engine, direct, durable=durable)
+    app = pooled_app(engine, direct)
     handled = []
     app.subscriber("record", event_type=Paid)(lambda event: handled.append(event.cents))
 
@@ -107,7 +106,7 @@ def test_durable_subscribers_leave_no_state_in_the_pooled_sessions(direct, poole
         connect_args={"prepare_threshold": None} if driver == "psycopg" else {},
         poolclass=sa.NullPool,
     )
-    app = pooled_app(engine, direct, durable=True)
+    app = pooled_app(engine, direct)
     handled = []
     app.subscriber("record", event_type=Paid)(lambda event: handled.append(event.cents))
 

@@ -10,7 +10,6 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 
 from pragmatic_ddd import DomainEvent
-from pragmatic_ddd.ports import Delivery
 from pragmatic_ddd_sqlalchemy.operations import subscriber_operations
 from tests.adapters.cli.test_commands import on
 from tests.adapters.sqlalchemy.operations.shop import RETRY
@@ -18,13 +17,10 @@ from tests.support.console_visitor import text_of, visitor_of
 from tests.support.durable.service import (
     GROUP,
     HOUR,
-    PLAIN_GROUP,
     TABLES,
     Step,
     an_app,
-    change,
     on_postgresql,
-    plain_app,
     publish,
     states,
 )
@@ -120,7 +116,7 @@ def test_a_delivery_names_its_unfinished_dependency(run, shop):
     assert run("show a1 --subscriber mail --json").json["waits_for"] == []
 
 
-def test_status_fails_if_a_durable_application_lacks_a_table(run, shop, app_option):
+def test_status_fails_if_an_application_lacks_a_table(run, shop, app_option):
     TABLES.queues.drop(shop.engine)
     try:
         run(f"status {app_option}").assert_error(1, "is missing")
@@ -176,11 +172,11 @@ def test_the_tables_are_created_only_on_request(cli):
     assert "CREATE TABLE durable_queue" in cli("schema --dialect mysql --durable").out
 
 
-def app_that_ships(shop, settings=None, new_app=an_app):
+def app_that_ships(shop, settings=None):
     class Shipped(DomainEvent, name=SHIP.event_type):
         pass
 
-    app = new_app(shop.engine, settings, events=[Shipped], store=shop.app.store, durable=True)
+    app = an_app(shop.engine, settings, events=[Shipped], store=shop.app.store)
     app.subscriber("ship", event_type=Shipped)(lambda _: None)
     return app
 
@@ -195,9 +191,6 @@ def test_doctor_ignores_the_subscribers_of_another_service(shop):
     assert "group 'billing' has subscribers" in problems(app_that_ships(shop), "deliveries")
     listed = {"durable.served-elsewhere": "billing"}
     assert problems(app_that_ships(shop, listed), "deliveries") == ""
-    # The plain constructor needs no list, because the groups have no subscriber in common.
-    change(shop.engine, TABLES.subscriptions, ~is_other, consumer_group=PLAIN_GROUP)
-    assert problems(app_that_ships(shop, new_app=plain_app), "deliveries") == ""
 
 
 def test_doctor_reports_what_keeps_subscribers_from_their_events(run, shop):
@@ -215,8 +208,6 @@ def test_doctor_reports_what_keeps_subscribers_from_their_events(run, shop):
     assert "1 pending event, and the oldest" in old
     shop.store.set_probe("ship", RETRY)
     assert "paused by an error: timeout" in run("doctor").out
-    found = problems(an_app(shop.engine, durable=False), "deliveries")
-    assert found.startswith("error: subscriber ship of group shop has 2 unfinished")
 
 
 @on_postgresql
@@ -224,7 +215,7 @@ def test_doctor_checks_the_pool_and_the_settings(new_engine, monkeypatch):
     monkeypatch.setenv("DURABLE_LEAS", "5s")
     app = an_app(new_engine(pool_size=3, max_overflow=0))
 
-    @app.subscriber("ship", concurrency=8, delivery=Delivery.DELAYED, delay=HOUR)
+    @app.subscriber("ship", concurrency=8, delay=HOUR)
     def ship(event: Step, session: orm.Session) -> None: ...
 
     setting, pool = [

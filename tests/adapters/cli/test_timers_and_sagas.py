@@ -17,7 +17,6 @@ from tests.support.durable.service import (
     Step,
     an_app,
     on_every_database,
-    plain_app,
 )
 from tests.support.durable.workflow import (
     Begun,
@@ -125,10 +124,7 @@ def test_doctor_finds_the_timers_that_cannot_fire(app, monkeypatch):
     assert all(part in text for part, text in zip(expected, found, strict=True)), found
 
 
-def test_timers_that_the_code_has_left_behind_are_reported(app, new_engine, caplog):
-    plain = plain_app(new_engine())
-    with plain:
-        assert "has timers" not in caplog.text
+def test_timers_that_the_code_has_left_behind_are_reported(app, new_engine):
     app.recurring("yearly", "0 0 1 7 *", event=Echo(aggregate_id="y", label=""))
     with app:
         send(app, Begun, "later")
@@ -138,6 +134,3 @@ def test_timers_that_the_code_has_left_behind_are_reported(app, new_engine, capl
 
     assert saga.startswith("warning: cannot fire 1 TIMEOUT timer")
     assert saga.endswith("saga durable.trip is not declared")
-    assert problems(plain, "timers").startswith("error: outbox outbox_message has timers")
-    with plain:
-        assert "will not fire without durable=True" in caplog.text

@@ -44,7 +44,6 @@ def listed(cli, words=""):
     [
         "purge --yes --older-than",
         "purge --dry-run --older-than",
-        "purge --inbox --yes --older-than",
         "skip --reason old --yes --until",
         "skip --reason old --yes --since",
         "dead-letters discard --yes --until",
@@ -151,19 +150,18 @@ def test_a_filtered_change_prints_its_cutoff_first(cli, store, command, mode):
     assert "cutoff" not in result.out
 
 
-@pytest.mark.parametrize(("option", "verb"), [("", "finished"), ("--inbox", "handled")])
-def test_purge_prints_its_cutoff_before_it_asks(cli, store, module, option, verb):
+def test_purge_prints_its_cutoff_before_it_asks(cli, store, module):
     send(store, "a-1")
     pass_time(store, 24 * 8 * HOUR)
     cli("schema --create")
-    command = f"purge --older-than 7d --app {module}:app {option}"
+    command = f"purge --older-than 7d --app {module}:app"
 
     result = cli(command, "--json", typed="y\n")
 
     cutoff = dt.datetime.fromisoformat(result.json["until"])
     assert abs(dt.datetime.now(dt.UTC) - dt.timedelta(days=7) - cutoff) < HOUR
     before_question = result.err.partition("Purge")[0]
-    assert f"cutoff: {verb} at or before {cutoff:%Y-%m-%dT%H:%M:%S}Z\n" in before_question
+    assert f"cutoff: finished at or before {cutoff:%Y-%m-%dT%H:%M:%S}Z\n" in before_question
 
 
 def test_purge_keeps_its_cutoff_while_it_waits_for_the_confirmation(cli, store, monkeypatch):

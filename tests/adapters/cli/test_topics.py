@@ -40,8 +40,14 @@ def shop(tmp_path, monkeypatch, cli):
 
     def on(broker, *, consumes=True, **settings):
         names = {"topic": shop.topic, "group": shop.group} if broker else {}
-        shop.app = Application(
-            engine, metadata=metadata, events=[Paid], broker=broker, settings=settings, **names
+        shop.app = Application.service(
+            "shop",
+            engine,
+            metadata=metadata,
+            events=[Paid],
+            broker=broker,
+            settings=settings,
+            **names,
         )
         metadata.create_all(engine)
         shop.billed = []

@@ -22,8 +22,14 @@ CONSUMERS = "/dead-letters/consumers"
 
 
 def an_application(store, url, topic, group):
-    return Application(
-        store.engine, metadata=sa.MetaData(), events=[Paid], broker=url, topic=topic, group=group
+    return Application.service(
+        "shop",
+        store.engine,
+        metadata=sa.MetaData(),
+        events=[Paid],
+        broker=url,
+        topic=topic,
+        group=group,
     )
 
 

@@ -68,8 +68,14 @@ def test_one_page_shows_the_failures_of_the_outbox_the_subscribers_and_the_timer
 def test_the_failed_page_links_to_the_brokers_dead_letters_without_connecting(store):
     with socket.create_server(("127.0.0.1", 0)) as broker:
         url = f"redis://127.0.0.1:{broker.getsockname()[1]}"
-        app = Application(
-            store.engine, metadata=sa.MetaData(), events=[Step], broker=url, topic="t", group="g"
+        app = Application.service(
+            "shop",
+            store.engine,
+            metadata=sa.MetaData(),
+            events=[Step],
+            broker=url,
+            topic="t",
+            group="g",
         )
 
         page = visitor_of(app).get("/failed")

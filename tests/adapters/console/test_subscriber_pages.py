@@ -1,12 +1,10 @@
 """The console's pages for durable subscribers."""
 
-import pytest
-
 from pragmatic_ddd_sqlalchemy.operations import SubscriberOperations
 from tests.adapters.cli.test_status_missing_worker import miss_heartbeats, store_unsent
 from tests.adapters.sqlalchemy.operations.shop import RETRY
 from tests.support.console_visitor import text_of, visitor_of
-from tests.support.durable.service import GROUP, an_app, plain_app, states
+from tests.support.durable.service import GROUP, an_app, states
 
 SHIP = f"/subscriber?subscriber=ship&consumer_group={GROUP}"
 
@@ -42,12 +40,11 @@ def test_a_missing_worker_and_the_work_in_the_outbox_are_shown(shop):
     assert "Pending 0 and 2 in the outbox" in text_of(visitor.get(SHIP))
 
 
-@pytest.mark.parametrize(("new_app", "name"), [(an_app, "shop"), (plain_app, "/warehouse")])
-def test_only_an_operator_sees_the_name_of_the_service(new_app, name, shop):
-    app = new_app(shop.engine, source="/warehouse", store=shop.app.store, durable=True)
+def test_only_an_operator_sees_the_name_of_the_service(shop):
+    app = an_app(shop.engine, source="/warehouse", store=shop.app.store)
 
-    assert f"{name} at 20" in text_of(visitor_of(app).get("/"))
-    assert name.lstrip("/") not in visitor_of(app, auth=lambda _: None).get("/").text
+    assert "shop at 20" in text_of(visitor_of(app).get("/"))
+    assert "shop" not in visitor_of(app, auth=lambda _: None).get("/").text
 
 
 def test_a_pause_needs_a_token_and_a_writable_console(shop):

@@ -14,24 +14,28 @@ class Paid(DomainEvent, name="shop.order.paid"): ...
 
 def create_async():
     engine = create_async_engine("sqlite+aiosqlite:///shop.db")
-    return Application(engine, metadata=sa.MetaData(), events=[Paid])
+    return Application.service("shop", engine, metadata=sa.MetaData(), events=[Paid])
 
 
 def create_archiving():
     engine = sa.create_engine("sqlite:///shop.db")
-    return Application(engine, metadata=sa.MetaData(), events=[Paid], archive=True)
+    return Application.service("shop", engine, metadata=sa.MetaData(), events=[Paid], archive=True)
 
 
 def create_on_rocketmq():
     engine, url = sa.create_engine("sqlite:///shop.db"), "rocketmq://127.0.0.1:9876"
-    return Application(engine, metadata=sa.MetaData(), events=[Paid], broker=url, topic="shop")
+    return Application.service(
+        "shop", engine, metadata=sa.MetaData(), events=[Paid], broker=url, topic="shop"
+    )
 
 
 def broken():
     raise RuntimeError("cannot reach amqp://guest:hunter2@broker/\nsecond line")
 
 
-app = Application(sa.create_engine("sqlite:///shop.db"), metadata=sa.MetaData(), events=[Paid])
+app = Application.service(
+    "shop", sa.create_engine("sqlite:///shop.db"), metadata=sa.MetaData(), events=[Paid]
+)
 
 
 @app.subscriber("printer")
@@ -39,13 +43,8 @@ def on_paid(event: Paid) -> None:
     print("handled", event.aggregate_id, flush=True)
 
 
-class Shop(Application):
-    def __init__(self, engine=app.engine):
-        super().__init__(engine, metadata=sa.MetaData(), events=[Paid])
-
-
 def create_on(engine):
-    return Shop(engine)
+    return Application.service("shop", engine, metadata=sa.MetaData(), events=[Paid])
 
 
 def injected():

@@ -1,26 +1,34 @@
-"""Applications for the relay process: each prints what happens to it."""
+"""A hand-wired relay script, and its applications. Each prints what happens to it."""
 
 import datetime as dt
 import logging
 import os
+import sys
 import time
 from collections.abc import Sequence
 from pathlib import Path
 
 import attrs
 
-from pragmatic_ddd.application.outbox import OutboxRelay, OutboxRelayConfig
+from pragmatic_ddd.application.outbox import (
+    OutboxRelay,
+    OutboxRelayConfig,
+    RelayApplication,
+    RelayService,
+)
 from pragmatic_ddd.errors import (
     BrokerUnavailableError,
-    ConfigurationError,
     OutboxStoreError,
     PartitionUnavailableError,
 )
 from pragmatic_ddd.ports import ClaimedMessage, OutboxMessage, Receipt
 from pragmatic_ddd_local import InMemoryOutboxStore
-from pragmatic_ddd_relay import RelayApplication
 
-NOT_CALLABLE = "text"
+
+def main(factory: str, command: str) -> None:
+    logging.basicConfig(level=logging.INFO, format="%(levelname)s %(name)s: %(message)s")
+    service = RelayService(application=globals()[factory]())
+    sys.exit(service.run_once() if command == "once" else service.run())
 
 
 def say(text: str) -> None:
@@ -99,10 +107,6 @@ def a_relay(publisher: PrintingPublisher | None = None, *, messages: int = 3) ->
     return OutboxRelay(store=store, publisher=publisher or PrintingPublisher(), config=config)
 
 
-def just_a_relay() -> OutboxRelay:
-    return a_relay()
-
-
 def with_lifecycles() -> RelayApplication:
     return RelayApplication(
         relay=a_relay(), lifecycles=[PrintingLifecycle("a"), PrintingLifecycle("b")]
@@ -124,8 +128,8 @@ def idle() -> RelayApplication:
     return RelayApplication(relay=a_relay(messages=0), lifecycles=[Ready("a")])
 
 
-def broker_down() -> OutboxRelay:
-    return a_relay(UnavailablePublisher())
+def broker_down() -> RelayApplication:
+    return RelayApplication(relay=a_relay(UnavailablePublisher()))
 
 
 def one_broker_down_and_no_retention() -> RelayApplication:
@@ -144,14 +148,16 @@ def one_broker_down_and_no_retention() -> RelayApplication:
     return RelayApplication(relay=relay, lifecycles=[Report("a")])
 
 
-def database_down() -> OutboxRelay:
+def database_down() -> RelayApplication:
     config = OutboxRelayConfig(poll_interval=dt.timedelta(minutes=5))
-    return OutboxRelay(store=UnavailableStore(), publisher=PrintingPublisher(), config=config)
+    relay = OutboxRelay(store=UnavailableStore(), publisher=PrintingPublisher(), config=config)
+    return RelayApplication(relay=relay)
 
 
-def never_in_time() -> OutboxRelay:
+def never_in_time() -> RelayApplication:
     """A relay to which every lease seems over, as if its host had slept since the claim."""
-    return attrs.evolve(a_relay(), monotonic=lambda: time.monotonic() + 3600)
+    relay = attrs.evolve(a_relay(), monotonic=lambda: time.monotonic() + 3600)
+    return RelayApplication(relay=relay)
 
 
 def cannot_start() -> RelayApplication:
@@ -172,58 +178,3 @@ def exits_during_shutdown() -> RelayApplication:
 def known_shutdown_error() -> RelayApplication:
     lifecycle = PrintingLifecycle("a", fails_to_end=True, error=OutboxStoreError)
     return RelayApplication(relay=a_relay(), lifecycles=[lifecycle])
-
-
-class HangsInItsDestructor:
-    def __del__(self) -> None:
-        time.sleep(600)
-
-
-def hangs_in_a_destructor() -> OutboxRelay:
-    globals()["native client"] = HangsInItsDestructor()
-    return a_relay()
-
-
-def with_exit_handler() -> OutboxRelay:
-    import atexit
-
-    atexit.register(lambda: say("goodbye"))
-    return a_relay(messages=0)
-
-
-def logs_a_traceback() -> OutboxRelay:
-    def has_a_bug() -> None:
-        raise ZeroDivisionError("a bug\nin two lines")
-
-    try:
-        has_a_bug()
-    except ZeroDivisionError:
-        logging.getLogger("shop").exception("it failed\nin two lines")
-    logging.getLogger("shop").debug("a detail")
-    return a_relay(messages=0)
-
-
-def raises() -> OutboxRelay:
-    raise ZeroDivisionError("a bug in the composition root")
-
-
-def is_misconfigured() -> OutboxRelay:
-    raise ConfigurationError(["OUTBOX_POLL_INTERVAL=1: expected a duration", "OUTBOX_LEASE=2: no"])
-
-
-def leaves() -> OutboxRelay:
-    raise SystemExit(0)
-
-
-def returns_text() -> str:
-    return "relay"
-
-
-def lifecycle_without_shutdown() -> RelayApplication:
-    return RelayApplication(relay=a_relay(), lifecycles=[object()])  # type: ignore[list-item]
-
-
-class Root:
-    @staticmethod
-    def relay() -> OutboxRelay:
-        return a_relay(messages=0)

@@ -18,6 +18,8 @@ def relay_after_dict_config():
     _run_relay()
     sys.stderr.write("disabling\n")
     logging.config.dictConfig({"version": 1})
+    # This enables the named logger again, but not those below it.
+    logging.config.dictConfig({"version": 1, "loggers": {"pragmatic_ddd": {"level": "INFO"}}})
     _run_relay()
     _run_relay()
 

@@ -1,13 +1,11 @@
 """A relay warns if its events can reach no subscriber."""
 
 import pytest
-import sqlalchemy as sa
 
-from pragmatic_ddd.application.outbox import OutboxRelay
-from pragmatic_ddd_app import Application, DomainEvent
+from pragmatic_ddd import DomainEvent
+from pragmatic_ddd.application.outbox import OutboxRelay, RelayApplication, RelayService
 from pragmatic_ddd_local import InMemoryEventManager, InMemoryOutboxStore, ThreadPoolEventManager
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
-from pragmatic_ddd_relay import RelayApplication, RelayService
 from tests.support.waiting import eventually
 from tests.support.warning_codes import warning_codes
 
@@ -18,11 +16,6 @@ class Paid(DomainEvent, name="relay.paid"):
 
 class CustomEventManager(InMemoryEventManager):
     pass
-
-
-@pytest.fixture(autouse=True)
-def _keep_signal_handlers(monkeypatch):
-    monkeypatch.setattr(RelayService, "_install_signal_handlers", lambda _: None)
 
 
 @pytest.mark.parametrize(
@@ -44,7 +37,7 @@ def test_an_in_process_event_manager_needs_a_subscriber(kind, subscribes, expect
     assert RelayService(application=application).run_once() == 0
     assert warning_codes(caplog) == expected
     warnings = [record for record in caplog.records if "no subscriber in" in record.message]
-    assert all(record.name.startswith("pragmatic_ddd_relay.") for record in warnings)
+    assert all(record.name.startswith("pragmatic_ddd.") for record in warnings)
 
 
 def test_a_relay_without_a_service_warns_once(caplog):
@@ -57,14 +50,3 @@ def test_a_relay_without_a_service_warns_once(caplog):
         relay.run_once()
 
     assert warning_codes(caplog) == ["no-subscribers"]
-
-
-def test_an_application_warns_only_once(tmp_path, caplog):
-    engine = sa.create_engine(f"sqlite:///{tmp_path}/shop.db")
-    metadata = sa.MetaData()
-    app = Application(engine, metadata=metadata, events=[Paid])
-    metadata.create_all(engine)
-
-    assert RelayService(application=app.relay_application()).run_once() == 0
-    assert warning_codes(caplog) == ["no-subscribers"]
-    engine.dispose()
