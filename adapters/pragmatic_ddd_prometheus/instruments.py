@@ -115,7 +115,7 @@ class Instruments:
         self.stalled = counter(
             "consumer_stalled_seconds",
             "Time during which at least one message of a consumer was held up. The reason is "
-            "retry (of a non-durable subscriber), slow_handler or database. For durable "
+            "retry (of a hand-wired subscriber), slow_handler or database. For durable "
             "subscribers, storing and handling each count an outage.",
             ["group", "reason"],
         )

@@ -45,7 +45,7 @@ def billing_service(url, metadata, **options: object):
         sa.create_engine(url, poolclass=sa.NullPool),
         metadata=metadata,
         group="outbox_message",
-        source="/pragmatic-ddd",
+        source="/",
         prepare_sqlite=True,
         **options,
     )

@@ -62,7 +62,12 @@ class Service(ExitStack):
         def handle(event: Billed, _: orm.Session):
             self.handled[name].append(event.event_id)
 
-        self.app.subscriber(name, event_type=Billed)(once(inbox, name, handle))
+        handle_once = once(inbox, name, handle)
+
+        # This stands in for a hand-wired consumer, because an application rejects a watermark.
+        @self.app.subscriber(name)
+        def consume(event: Billed):
+            handle_once(event)
 
 
 def purge(store, count):

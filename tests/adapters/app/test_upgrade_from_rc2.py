@@ -1,16 +1,22 @@
 """What a program meets on the upgrade: the removed options, and ``once`` on its stored inbox."""
 
+import contextlib
 import logging
 
 import pytest
 import sqlalchemy as sa
 from sqlalchemy import orm
 
-from pragmatic_ddd.application.inbox import once
+from pragmatic_ddd.application.inbox import CachedInbox, once
 from pragmatic_ddd.errors import ConfigurationError, SubscriptionError
-from pragmatic_ddd_app import Application, Router
-from pragmatic_ddd_local import InMemoryEventManager
-from pragmatic_ddd_sqlalchemy import SqlAlchemyInbox, inbox_table
+from pragmatic_ddd_app import Application, Router, SessionScope
+from pragmatic_ddd_local import InMemoryEventManager, InMemoryInboxCache
+from pragmatic_ddd_sqlalchemy import (
+    SqlAlchemyInbox,
+    SqlAlchemyWatermarkInbox,
+    inbox_table,
+    watermark_table,
+)
 from tests.support.durable.service import (
     PATIENCE,
     Base,
@@ -120,3 +126,30 @@ def test_once_takes_no_batches(unused_engine):
 
     with pytest.raises(SubscriptionError, match="remove batch_size"):
         Router().subscriber("notes", event_type=Step, batch_size=10)(handler)
+
+
+@pytest.mark.parametrize("is_cached", [False, True])
+def test_once_with_a_watermark_needs_wiring_by_hand(unused_engine, is_cached):
+    sessions = orm.sessionmaker(unused_engine)
+    inbox = SqlAlchemyWatermarkInbox(sessions, watermark_table(sa.MetaData()))
+    if is_cached:
+        inbox = CachedInbox(inbox=inbox, cache=InMemoryInboxCache())
+
+    with pytest.raises(SubscriptionError, match="wire this consumer by hand"):
+        Router().subscriber("notes", event_type=Step)(once(inbox, "notes", write_note))
+
+
+@pytest.mark.parametrize("kind", ["scope", "middleware"])
+def test_once_cannot_share_its_session(engine, kind):
+    @contextlib.contextmanager
+    def select_tenant(_context, session: orm.Session):
+        yield
+
+    sessions = orm.sessionmaker(engine)
+    middleware = SessionScope(orm.scoped_session(sessions)) if kind == "scope" else select_tenant
+    app = an_app(engine, middleware=[middleware])
+    inbox = SqlAlchemyInbox(sessions, inbox_table(sa.MetaData()))
+    app.subscriber("notes", event_type=Step)(once(inbox, "notes", write_note))
+
+    with pytest.raises(SubscriptionError, match="cannot share its session"):
+        app.start()

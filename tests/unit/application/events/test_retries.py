@@ -121,6 +121,14 @@ def test_a_message_waits_longer_after_each_failure_up_to_a_cap(clock: Clock) -> 
     assert pauses == [1, 2, 4, 5, 5]
 
 
+def test_a_first_pause_of_zero_retries_at_once(clock: Clock) -> None:
+    redeliveries = Redeliveries(max_attempts=3, first_pause=dt.timedelta())
+
+    redeliveries.failed("m1", ValueError(), is_final=False)
+
+    assert not redeliveries.is_waiting("m1")
+
+
 def test_a_message_that_has_not_failed_does_not_wait() -> None:
     assert not Redeliveries(max_attempts=1).is_waiting("m1")
 

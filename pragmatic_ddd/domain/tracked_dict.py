@@ -1,0 +1,3 @@
+"""Pickles of stored format 1 name this module, so it must stay importable."""
+
+from pragmatic_ddd.domain.tracking import TrackedDict  # noqa: F401
