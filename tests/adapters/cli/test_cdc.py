@@ -6,7 +6,7 @@ import sqlalchemy as sa
 from pragmatic_ddd.testing.messages import a_message
 from pragmatic_ddd_cdc import CdcStatus
 from pragmatic_ddd_cli.cdc import _problems
-from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, metadata
+from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, durable_tables, outbox_table
 from tests.adapters.cdc.test_commands import deploy
 from tests.adapters.cli.test_commands import cli, pytestmark
 from tests.support import servers
@@ -20,6 +20,9 @@ __all__ = ["cli", "deploy", "pytestmark"]
 def engine(tmp_path):
     with own_database("postgresql", tmp_path) as url:
         engine = sa.create_engine(url, poolclass=sa.NullPool)
+        metadata = sa.MetaData()
+        outbox_table(metadata)
+        durable_tables(metadata)
         metadata.create_all(engine)
         yield engine
 

@@ -21,7 +21,6 @@ from tests.support.durable.service import (
     an_app,
     notes,
     on_every_database,
-    plain_app,
     rows,
     states,
     timer_rows,
@@ -30,7 +29,7 @@ from tests.support.waiting import eventually
 
 ONCE = Retry(attempts=1)
 POLLING = {"durable.poll-interval": "100ms", "outbox.poll-interval": "100ms"}
-REJECTED_OPTIONS = ["condition", "unordered", "watermark"]
+REJECTED_OPTIONS = ["condition", "unordered"]
 OPTIONS_IN_CI = ["batch_size", "depends_on", "fair_by", "latest_only", "retry"]
 ALLOWED_OPTIONS = [
     pytest.param(option, marks=[] if option in OPTIONS_IN_CI else [pytest.mark.slow])
@@ -117,7 +116,7 @@ def test_ticks_behave_alike_with_a_broker(tmp_path):
     service = Service("redis", tmp_path)
 
     check_slow_failing_tick(
-        *(service.application(durable=True, events=[Sweep], settings=POLLING) for _ in range(2))
+        *(service.application(events=[Sweep], settings=POLLING) for _ in range(2))
     )
 
 
@@ -252,19 +251,12 @@ def test_invalid_arguments_are_rejected_with_the_fix(new_engine, arguments, mess
         app.cron(**({"name": "nightly", "cron": DAILY, "job": Sweep} | arguments))
 
 
-def test_a_job_may_redeclare_only_its_key(new_engine):
+def test_a_job_that_redeclares_a_field_of_the_library_is_rejected(new_engine):
     class Remind(Job, name="cron.remind"):
         event_id: str
 
-    class Keyed(Job, name="cron.keyed"):
-        aggregate_id: str
-
-    # A service already rejects the class when it is created.
-    app = plain_app(new_engine(), events=[Remind, Keyed], durable=True)
-
-    app.cron("keyed", DAILY, Keyed)
     with pytest.raises(ConfigurationError, match="Remind redeclares event_id"):
-        app.cron("remind", DAILY, Remind)
+        an_app(new_engine()).cron("remind", DAILY, Remind)
 
 
 def test_a_function_cannot_change_the_class_of_its_job(new_engine):
@@ -276,11 +268,9 @@ def test_a_function_cannot_change_the_class_of_its_job(new_engine):
         tester.advance(DAY)
 
 
-def test_it_needs_a_durable_application_that_has_not_started(new_engine):
+def test_it_needs_an_application_that_has_not_started(new_engine):
     router = new_router()
 
-    with pytest.raises(ConfigurationError, match="durable=True"):
-        plain_app(new_engine()).cron("nightly", DAILY, Sweep)
     with an_app(new_engine(), routers=[router]), pytest.raises(ConfigurationError, match="start"):
         router.cron("nightly", DAILY, Sweep)
 

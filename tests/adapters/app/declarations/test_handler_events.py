@@ -27,7 +27,9 @@ class Shipped(DomainEvent, name="named.shipped"):
 
 def subscribers_by_event(router, events=()):
     engine = sa.create_engine("sqlite://")
-    app = Application(engine, metadata=sa.MetaData(), events=events, routers=[router], durable=True)
+    app = Application.service(
+        "shop", engine, metadata=sa.MetaData(), events=events, routers=[router]
+    )
     return {
         event.name: [receiver.name for receiver in event.receivers]
         for event in catalogue_of(app).events
@@ -54,9 +56,10 @@ def test_annotations_unions_batches_and_event_type_name_their_classes():
 
 
 def test_a_saga_names_its_events():
-    assert {Begun.event_type, TimedOut.event_type} <= set(
-        subscribers_by_event(Router(sagas=[Trip]))
-    )
+    router = Router()
+    router.saga(Trip)
+
+    assert {Begun.event_type, TimedOut.event_type} <= set(subscribers_by_event(router))
 
 
 def test_a_base_class_of_a_listed_event_is_not_added():

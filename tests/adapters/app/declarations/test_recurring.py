@@ -13,7 +13,6 @@ from tests.support.durable.service import (
     Step,
     an_app,
     on_every_database,
-    plain_app,
     timer_rows,
 )
 from tests.support.durable.workflow import Moved, fire, outbox_events
@@ -130,9 +129,7 @@ def test_invalid_arguments_are_rejected_with_the_fix(app, arguments, text):
         app.recurring(**({"name": "report", "cron": "0 3 * * *", "event": step} | arguments))
 
 
-def test_it_needs_durable_tables_and_the_extra(app, monkeypatch):
-    with pytest.raises(ConfigurationError, match="durable=True"):
-        plain_app(app.engine).recurring("report", "0 3 * * *", event=step)
+def test_it_needs_the_extra(app, monkeypatch):
     monkeypatch.setitem(sys.modules, "cronsim", None)
     with pytest.raises(ConfigurationError, match=r"\.\[cron\]"):
         app.recurring("report", "0 3 * * *", event=step)

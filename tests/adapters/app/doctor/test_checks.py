@@ -27,6 +27,7 @@ from pragmatic_ddd_sqlalchemy import (
     Versioned,
     durable_tables,
     id_segment_table,
+    outbox_archive_table,
     outbox_table,
 )
 from pragmatic_ddd_sqlalchemy.operations.doctor import checks
@@ -40,7 +41,6 @@ from tests.adapters.app.shop import (
     Shipped,
     an_app,
     database,
-    plain_app,
 )
 from tests.adapters.sqlalchemy.store.test_inserts_routing import role
 from tests.services.mariadb import SET_UP, MariaDb
@@ -69,17 +69,17 @@ def new_app(shared):
     """Return a factory of applications on a database with empty tables."""
     with contextlib.ExitStack() as stack:
 
-        def create(url=shared.url, options=None, factory=an_app, **arguments):
+        def create(url=shared.url, options=None, **arguments):
             if options is None:
                 options = {} if shared.name == "sqlite" else {"isolation_level": READ_COMMITTED}
             engine = sa.create_engine(url, **options)
             stack.callback(engine.dispose)
-            app = factory(engine, **arguments)
+            app = an_app(engine, **arguments)
             stack.callback(app.store.close)
             return app
 
         yield create
-    tables = ["outbox_message", "inbox_message", "orders"]
+    tables = ["outbox_message", "orders"]
     tables += [table.name for table in durable_tables(Base.metadata)]
     execute(shared, *(f"DELETE FROM {table}" for table in tables))
 
@@ -95,8 +95,8 @@ def execute(engine, *statements):
             connection.execute(sa.text(statement))
 
 
-def with_inbox(app):
-    @app.subscriber("packing", inbox=True)
+def with_subscriber(app):
+    @app.subscriber("packing")
     def pack(event: Paid, session: orm.Session): ...
 
     return app
@@ -135,7 +135,7 @@ def age(app):
 
 
 def test_a_healthy_system_with_live_traffic_has_no_findings(new_app):
-    app, stop = with_inbox(new_app(detect_gaps=[Order])), threading.Event()
+    app, stop = with_subscriber(new_app(detect_gaps=[Order])), threading.Event()
     ids = itertools.count(1)
 
     def write():
@@ -160,7 +160,7 @@ def test_nothing_is_changed_and_no_id_is_used(app):
     (first,) = store(app, "a-1")
     before = app.operations.search()
 
-    results = with_inbox(app).run_checks()
+    results = with_subscriber(app).run_checks()
 
     skipped = {"broker", "topics", "cdc", "consumer-lag"}
     skipped |= {"long-transactions"} if app.engine.name == "sqlite" else set()
@@ -206,19 +206,20 @@ def test_a_missing_outbox_skips_the_checks_that_read_it(new_app, shared):
 def test_missing_tables_and_indexes_are_found(new_app, shared):
     metadata = sa.MetaData()
     table = outbox_table(metadata, "other")
-    app = with_inbox(
-        new_app(metadata=metadata, store=SqlAlchemyOutboxStore(new_app().engine, table))
-    )
+    archive = outbox_archive_table(metadata, "other_archive")
+    own_store = SqlAlchemyOutboxStore(new_app().engine, table, archive=archive)
+    app = with_subscriber(new_app(metadata=metadata, store=own_store))
     table.create(shared)
+    archive.create(shared)
     id_segment_table(metadata)
     on = " ON {}" if shared.name in ("mysql", "mariadb") else ""
     execute(shared, "DROP INDEX other_due" + on.format("other"))
-    execute(shared, "DROP INDEX inbox_message_handled" + on.format("inbox_message"))
+    min(archive.indexes, key=lambda index: index.name).drop(shared)
 
-    outbox, inbox, segments = run(app, "schema").findings
-    execute(shared, inbox.fix)
+    outbox, archived, segments = run(app, "schema").findings
+    execute(shared, archived.fix)
 
-    assert (outbox.severity, inbox.severity, segments.severity) == ("error", "warning", "error")
+    assert (outbox.severity, archived.severity, segments.severity) == ("error", "warning", "error")
     assert "missing index other_due" in outbox.problem
     assert "id_segment does not exist" in segments.problem
     assert run(app, "schema").findings == (outbox, segments)
@@ -226,7 +227,7 @@ def test_missing_tables_and_indexes_are_found(new_app, shared):
 
 def test_deliveries_and_timers_are_not_reported_as_ok_without_their_tables(tmp_path):
     engine = sa.create_engine(f"sqlite:///{tmp_path}/shop.db")
-    app = an_app(engine, metadata=sa.MetaData(), durable=True)
+    app = an_app(engine, metadata=sa.MetaData())
     app.store.table.create(engine)
 
     assert run(app, "schema").status == "error"
@@ -253,27 +254,35 @@ def test_an_unresponsive_database_raises_within_the_timeout(new_app, shared):
             app.diagnose()
 
 
+def allow_delivery_ids(admin, limited):
+    """On PostgreSQL, the table of the deliveries has a sequence."""
+    execute(admin, f"GRANT USAGE ON SEQUENCE durable_delivery_id_seq TO {limited.url.username}")
+
+
 def check_grants(admin, new_app):
     tables = Base.metadata.tables
-    grants = {tables["outbox_message"]: "SELECT, INSERT", tables["inbox_message"]: "SELECT"}
+    grants = dict.fromkeys(durable_tables(Base.metadata), "ALL")
+    grants[tables["outbox_message"]] = "SELECT, INSERT"
+    grants[tables["durable_queue"]] = "SELECT"
     with role(admin, grants) as limited, admin.connect():
-        app = with_inbox(new_app(limited.url, factory=plain_app))
-        outbox, inbox = run(app, "grants").findings
+        app = with_subscriber(new_app(limited.url))
+        outbox, queues, *sequences = run(app, "grants").findings
         assert "lacks UPDATE, DELETE on outbox_message" in outbox.problem
-        assert "lacks INSERT, UPDATE, DELETE on inbox_message" in inbox.problem
+        assert "lacks INSERT, UPDATE, DELETE on durable_queue" in queues.problem
+        execute(admin, queues.fix, *(sequence.fix for sequence in sequences))
         assert run(app, "grants", roles=[]).status == "ok"
         assert "lacks UPDATE on" in only(run(app, "grants", roles="write"), "error")
 
-        execute(admin, outbox.fix, inbox.fix)
+        execute(admin, outbox.fix)
         assert app.diagnose() == []
         execute(admin, run(app, "long-transactions").skip_reason.partition(": ")[2])
         assert run(app, "long-transactions").status == "ok"
 
     with role(admin, {tables["orders"]: "SELECT"}) as stranger:
-        results = {
-            result.check: result for result in new_app(stranger.url, factory=plain_app).run_checks()
-        }
-        assert "lacks SELECT, INSERT, UPDATE, DELETE" in only(results["grants"], "error")
+        results = {result.check: result for result in new_app(stranger.url).run_checks()}
+        outbox, *_ = results["grants"].findings
+        assert "lacks SELECT, INSERT, UPDATE, DELETE on outbox_message" in outbox.problem
+        assert results["grants"].status == "error"
         assert results["decoding"].status == results["relay"].status == "skipped"
         assert "could not be completed" in only(run(new_app(stranger.url), "decoding"), "error")
 
@@ -285,8 +294,9 @@ def test_missing_grants_are_found_and_their_fixes_work(shared, new_app):
 
 @on_postgresql
 def test_a_consumer_needs_no_privilege_on_the_outbox(shared, new_app):
-    with role(shared, {Base.metadata.tables["inbox_message"]: "ALL"}) as limited:
-        results = with_inbox(new_app(limited.url, factory=plain_app)).run_checks(roles="consume")
+    with role(shared, dict.fromkeys(durable_tables(Base.metadata), "ALL")) as limited:
+        allow_delivery_ids(shared, limited)
+        results = with_subscriber(new_app(limited.url)).run_checks(roles="consume")
 
     assert [result.findings for result in results if result.findings] == []
     assert "may not read the outbox" in results[CHECKS.index("decoding")].skip_reason
@@ -307,8 +317,8 @@ class OwnMariaDb(MariaDb):
 @pytest.mark.slow
 @pytest.mark.service("mariadb")
 def test_missing_grants_and_a_read_only_server_on_mariadb(tmp_path):
-    def new_app(url, factory=an_app):
-        return factory(sa.create_engine(url, poolclass=sa.NullPool, isolation_level=READ_COMMITTED))
+    def new_app(url):
+        return an_app(sa.create_engine(url, poolclass=sa.NullPool, isolation_level=READ_COMMITTED))
 
     with Port.kept(1) as port, contextlib.ExitStack() as stack:
         server = Service(OwnMariaDb(tmp_path, port))
@@ -332,8 +342,9 @@ def test_a_serial_id_needs_its_sequence(shared, new_app):
         "CREATE SEQUENCE ids OWNED BY serial.id",
         "ALTER TABLE serial ALTER id SET DEFAULT nextval('ids')",
     )
-    with role(shared, {table: "ALL"}) as limited:
-        app = new_app(factory=plain_app, store=SqlAlchemyOutboxStore(limited, table))
+    with role(shared, dict.fromkeys([table, *durable_tables(Base.metadata)], "ALL")) as limited:
+        allow_delivery_ids(shared, limited)
+        app = new_app(store=SqlAlchemyOutboxStore(limited, table))
         assert "GRANT USAGE ON SEQUENCE public.ids" in only(run(app, "grants"), "error")
 
 
@@ -361,7 +372,7 @@ def test_the_default_level_of_mariadb_is_accepted(new_app):
 def test_sqlite_without_wal_is_a_warning(tmp_path):
     (tmp_path / "shop.db").touch()
     url = f"sqlite:///file:{tmp_path}/shop.db?vfs=unix-none&uri=true"
-    app = plain_app(sa.create_engine(url, poolclass=sa.NullPool))
+    app = an_app(sa.create_engine(url, poolclass=sa.NullPool), prepare_sqlite=True)
 
     assert "journal mode is delete" in only(run(app, "isolation"), "warning")
 
@@ -467,9 +478,8 @@ def test_a_broker_outage_is_not_blamed_on_the_relay(new_app):
 def test_the_broker_checks_every_topic(new_app):
     topic, own = (f"checks-{secrets.token_hex(4)}" for _ in range(2))
     settings = {"event.topic.subscriber.packing": own, "redis.partitions": 1}
-    app = with_inbox(
+    app = with_subscriber(
         new_app(
-            factory=plain_app,
             broker=servers.redis_url(),
             topic=topic,
             group=topic,
@@ -490,20 +500,19 @@ def test_the_broker_checks_every_topic(new_app):
 @pytest.mark.service("redis")
 def test_the_dead_letters_of_the_group_are_a_warning(new_app):
     name = f"checks-{secrets.token_hex(4)}"
-    settings = FAST_RETRIES | {"redis.max-attempts": 1, "redis.partitions": 1}
-    app = new_app(
-        factory=plain_app, broker=servers.redis_url(), topic=name, group=name, settings=settings
-    )
 
-    @app.subscriber("packing")
-    def pack(event: Paid):
+    def decode(_message):
         raise RuntimeError("out of boxes")
 
-    with app:
-        store(app, "a-1")
-        eventually(app.dead_letters.search)
-    (finding,) = app.diagnose()
+    settings = FAST_RETRIES | {"redis.partitions": 1}
+    arguments = {"topic": name, "group": name, "formats": {name: decode}, "settings": settings}
+    app = with_subscriber(new_app(broker=servers.redis_url(), **arguments))
+
     with redis.Redis.from_url(servers.redis_url()) as client:
+        with app:
+            client.xadd(name, {"data": "{}"})
+            eventually(app.dead_letters.search)
+        (finding,) = app.diagnose()
         client.delete(*client.keys(f"*{name}*"))
 
     assert (finding.check, finding.severity) == ("dead-letters", "warning")
@@ -515,7 +524,7 @@ def test_the_dead_letters_of_the_group_are_a_warning(new_app):
 @pytest.mark.service("rabbitmq")
 def test_dead_letters_on_rabbitmq_are_counted_without_a_delivery(new_app):
     name, url = f"checks-{secrets.token_hex(4)}", servers.rabbitmq_url()
-    app = with_inbox(new_app(broker=url, topic=name, group=name))
+    app = with_subscriber(new_app(broker=url, topic=name, group=name))
     queue, server = f"{name}-dead-letter", sa.make_url(url)
     login = {"userid": server.username, "password": server.password}
     with amqp.Connection(f"{server.host}:{server.port}", confirm_publish=True, **login) as client:
@@ -542,9 +551,7 @@ def test_dead_letters_that_the_user_may_not_read_are_skipped(new_app):
         client.xadd(f"{name}-dead-letter", {"data": "{}"})
         client.execute_command("ACL", "SETUSER", name, *rules)
         try:
-            results = with_inbox(
-                new_app(factory=plain_app, broker=url, topic=name, group=name)
-            ).run_checks()
+            results = with_subscriber(new_app(broker=url, topic=name, group=name)).run_checks()
         finally:
             client.acl_deluser(name)
             client.delete(f"{name}-dead-letter")
@@ -557,9 +564,7 @@ def test_dead_letters_that_the_user_may_not_read_are_skipped(new_app):
 @pytest.mark.service("kafka")
 def test_only_a_consumer_needs_the_topics_of_its_group(new_app):
     name = f"checks-{secrets.token_hex(4)}"
-    app = new_app(
-        factory=plain_app, broker=f"kafka://{servers.kafka_bootstrap()}", topic=name, group=name
-    )
+    app = new_app(broker=f"kafka://{servers.kafka_bootstrap()}", topic=name, group=name)
 
     def missing(**options):
         return [
@@ -567,7 +572,7 @@ def test_only_a_consumer_needs_the_topics_of_its_group(new_app):
         ]
 
     assert missing() == [name]
-    with_inbox(app)
+    with_subscriber(app)
     assert missing(roles="write,relay") == [name]
     assert missing() == [name, f"{name}-dead-letter"]
 
@@ -660,8 +665,13 @@ def test_aggregates_without_a_version_are_found():
 
 def settings_result(settings, **arguments):
     engine = sa.create_engine("sqlite://", poolclass=sa.NullPool)
-    app = Application(
-        engine, metadata=sa.MetaData(), events=[Paid, Shipped], settings=settings, **arguments
+    app = Application.service(
+        "shop",
+        engine,
+        metadata=sa.MetaData(),
+        events=[Paid, Shipped],
+        settings=settings,
+        **arguments,
     )
     return run(app, "settings")
 
@@ -681,7 +691,7 @@ ON_REDIS = {"broker": servers.redis_url(), "topic": "shop"}
         ("reddis.partitions", "redis.partitions"),
         ("OUTBOX_BATCHSIZE", "OUTBOX_BATCH_SIZE"),
         ("OUTBX_LEASE", "OUTBOX_LEASE"),
-        ("INBOX_RETENSION", "INBOX_RETENTION"),
+        ("DURABLE_RETENSION", "DURABLE_RETENTION"),
         ("REDIS_PARTITION", "REDIS_PARTITIONS"),
         ("EVENT_TOPIC_APP_ORDER_SHIPED", "EVENT_TOPIC_APP_ORDER_SHIPPED"),
         ("PRAGMATIC_DDD_DATABSE", "PRAGMATIC_DDD_DATABASE"),
@@ -730,7 +740,7 @@ def test_valid_and_foreign_settings_are_not_reported(monkeypatch):
         monkeypatch.setenv(name, "x")
     monkeypatch.setenv("OUTBOX_EAGER_WORKERS", "2")
     settings = FAST_RETRIES | {
-        "inbox.retention": "7d",
+        "durable.retention": "7d",
         "event.topic.app.order.paid": "paid",
         "event.topic.subscriber.elsewhere": "other",
         "redis.cache.url": "x",

@@ -19,15 +19,14 @@ def greet(_: Greeted, mailer: Mailer):
     del mailer
 
 
-@pytest.mark.parametrize("durable", [True, False])
 @pytest.mark.parametrize("roles", [[], ["relay", "consume"]])
-def test_each_handler_with_a_missing_service_is_named(new_engine, roles, durable):
+def test_each_handler_with_a_missing_service_is_named(new_engine, roles):
     router = Router()
     router.subscriber("first")(greet)
     router.subscriber("second")(greet)
     container = punq.Container()
-    options = {"routers": [router], "container": container, "roles": roles, "durable": durable}
-    app = Application(new_engine(), metadata=Base.metadata, **options)
+    options = {"routers": [router], "container": container, "roles": roles}
+    app = Application.service("shop", new_engine(), metadata=Base.metadata, **options)
 
     def findings():
         return [finding for finding in app.diagnose() if finding.check == "subscribers"]

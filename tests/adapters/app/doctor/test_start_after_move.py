@@ -1,6 +1,5 @@
 """The check that keeps the release from before a rename or move from starting."""
 
-import functools
 import secrets
 
 import pytest
@@ -9,7 +8,6 @@ import sqlalchemy as sa
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS
 from tests.adapters.sqlalchemy.operations.moving.test_moves import (
-    BROKER,
     RENAME,
     cli,
     command,
@@ -19,18 +17,17 @@ from tests.adapters.sqlalchemy.operations.moving.test_moves import (
 )
 from tests.support.durable.service import (
     GROUP,
-    PLAIN_GROUP,
     Step,
     an_app,
     on_postgresql,
-    plain_app,
 )
 
 __all__ = ["cli", "command", "release", "store_of"]
 
 pytestmark = pytest.mark.filterwarnings("ignore:'click[.]:DeprecationWarning")
 
-MOVE = f"move --from-group {PLAIN_GROUP} --yes"
+OLD_GROUP = "outbox_message"
+MOVE = f"move --from-group {OLD_GROUP} --yes"
 
 
 def doctor_errors(app):
@@ -51,21 +48,20 @@ def test_doctor_fails_for_a_release_that_would_not_start(store_of, release, comm
 
 @slow_on_servers
 @pytest.mark.parametrize(
-    ("name", "arguments", "words", "undo"),
+    ("name", "group", "words", "undo"),
     [
-        ("newer", {}, "rename new newer --yes", "rename newer old"),
-        ("new", BROKER, MOVE, "move --from-group shop"),
+        ("newer", OLD_GROUP, "rename new newer --yes", "rename newer old"),
+        ("new", GROUP, MOVE, "move --from-group shop"),
     ],
 )
 def test_the_first_name_stays_reserved_after_a_second_move(
-    name, arguments, words, undo, *, store_of, release, command
+    name, group, words, undo, *, store_of, release, command
 ):
-    release = functools.partial(release, new_app=plain_app)  # a first broker changes its group
-    store_of(PLAIN_GROUP, "old")
-    assert command(release("new"), RENAME).code == 0
-    assert command(release(name, **arguments), words).code == 0
+    store_of(OLD_GROUP, "old")
+    assert command(release("new", group=OLD_GROUP), RENAME).code == 0
+    assert command(release(name, group=group), words).code == 0
 
-    with pytest.raises(ConfigurationError, match=undo), release("old"):
+    with pytest.raises(ConfigurationError, match=undo), release("old", group=OLD_GROUP):
         pass
 
 

@@ -15,7 +15,6 @@ from tests.support.durable.service import (
     Step,
     an_app,
     change,
-    plain_app,
     publish,
     record,
     rows,
@@ -114,12 +113,6 @@ def test_an_invalid_selection_starts_nothing(new_engine, database, arguments, er
     with pytest.raises(error, match=message):
         app.start(**arguments)
     assert rows(database, "SELECT * FROM durable_subscription") == []
-
-
-def test_a_selection_needs_durable_subscribers(new_engine):
-    app = plain_app(new_engine(), routers=billing([]))
-    with pytest.raises(ConfigurationError, match="durable=True"):
-        app.start(subscribers=["pdf"])
 
 
 @pytest.mark.parametrize(

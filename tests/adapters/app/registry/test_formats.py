@@ -19,7 +19,6 @@ from pragmatic_ddd.errors import (
     EventSerializationError,
     SubscriptionError,
 )
-from pragmatic_ddd.ports import Delivery
 from pragmatic_ddd.ports.consumer import EVERYBODY
 from pragmatic_ddd_app import Application, ForeignMessage, JavaBroadcastFormat, JavaFormat
 from pragmatic_ddd_app.catalogue.asyncapi import asyncapi_of
@@ -75,8 +74,8 @@ def application(tmp_path):
         engine = sa.create_engine(f"sqlite:///{tmp_path}/shop.db", poolclass=sa.NullPool)
         options = {"broker": f"rocketmq://{servers.rocketmq_name_server()}", "group": "g"} | options
         metadata = sa.MetaData()
-        app = Application(
-            engine, metadata=metadata, events=EVENTS, topic="t", formats=formats, **options
+        app = Application.service(
+            "shop", engine, metadata=metadata, events=EVENTS, topic="t", formats=formats, **options
         )
         metadata.create_all(engine)
         return app
@@ -197,19 +196,6 @@ def test_kafka_rejects_sending_to_java_and_its_broadcasts(application, java, pro
         application({"t": java}, broker=KAFKA)
 
 
-@pytest.mark.parametrize(
-    ("options", "problem"),
-    [
-        ({}, "once per Java subscriber"),
-        ({"inbox": "watermark"}, "no sequence position"),
-        ({"inbox": True, "delivery": Delivery.DELAYED}, "delayed copy"),
-    ],
-)
-def test_a_subscriber_that_would_repeat_or_lose_events_is_rejected(application, options, problem):
-    with pytest.raises(SubscriptionError, match=problem):
-        application({"t": JAVA}).subscriber("s", event_type=Paid, **options)(lambda *_: None)
-
-
 def test_a_misspelled_topic_fails_the_start(application):
     with pytest.raises(ConfigurationError, match="names the topic 'tt'"):
         application({"tt": lambda _: None}).start()
@@ -221,7 +207,7 @@ def test_an_event_for_java_must_be_routed_to_its_topic(application):
 
 
 def test_a_subscriber_that_does_not_read_the_java_topic_fails_the_start(application):
-    app = application({"t": JAVA}, durable=True)
+    app = application({"t": JAVA})
     app.subscriber("s", event_type=Paid, topic="other")(lambda _: None)
     with pytest.raises(ConfigurationError, match="never receive Java's Paid: pass topic='t'"):
         app.start()
@@ -244,7 +230,7 @@ def test_receive_as_addresses_only_its_class_and_omits_no_subscriber(application
     java = JavaFormat({"Paid": Paid, "Sparse": Sparse}, receive_as={Paid: "pack"})
     assert java.decode(ForeignMessage(body=copy()), SERIALIZER).subscriber is None
     with pytest.raises(SubscriptionError, match="delivers Paid only to pack"):
-        application({"t": java}, durable=True).subscriber("s", event_type=Paid)(lambda _: None)
+        application({"t": java}).subscriber("s", event_type=Paid)(lambda _: None)
 
 
 @pytest.mark.parametrize(
@@ -291,17 +277,8 @@ def test_an_event_cannot_be_sent_to_two_java_topics(application):
         application({"t": JAVA, "mail": JavaFormat({"Paid": Paid}, send_to={Paid: "notify"})})
 
 
-@pytest.mark.parametrize("step", [1, -1])
-def test_a_watermark_is_rejected_if_another_subscriber_adds_a_foreign_topic(application, step):
-    app = application({"legacy": lambda _: None})
-    first, second = [{"inbox": "watermark"}, {"inbox": True, "topic": "legacy"}][::step]
-    app.subscriber("a", event_type=Paid, **first)(lambda _event, _session: None)
-    with pytest.raises(SubscriptionError, match="no sequence position"):
-        app.subscriber("b", event_type=Paid, **second)(lambda _event, _session: None)
-
-
 def test_a_subscriber_of_events_for_java_is_warned_of_their_order(application, caplog):
-    app = application({"t": JAVA}, broker=None, durable=True)
+    app = application({"t": JAVA}, broker=None)
     app.subscriber("s", event_type=Paid)(lambda _: None)
     with app:
         assert "Java topic t, which can reorder them" in caplog.text
@@ -330,7 +307,7 @@ def test_the_tester_decodes_like_a_consumer(application, outbox_tester):
     def decode(message):
         return StockChanged(aggregate_id="a", event_id="e", on_hand=message.json())
 
-    app, seen = application({"t": decode}, durable=True), []
+    app, seen = application({"t": decode}), []
     app.subscriber("s", event_type=StockChanged)(seen.append)
     outbox = outbox_tester(app)
     outbox.deliver(*[outbox.decode(ForeignMessage(topic="t", body=b"7")) for _ in range(2)])

@@ -13,6 +13,7 @@ from pragmatic_ddd_sqlalchemy.durable.group import Group
 from pragmatic_ddd_sqlalchemy.operations.subscriber_status import SERVED_WITHIN
 from tests.adapters.app.test_jobs import Write, commit, writing_router
 from tests.support import servers
+from tests.support.custom_broker import CustomBroker, custom_broker
 from tests.support.durable.service import (
     PATIENCE,
     TABLES,
@@ -22,7 +23,6 @@ from tests.support.durable.service import (
     notes,
     on_every_database,
     on_servers,
-    plain_app,
     rows,
 )
 from tests.support.sqlalchemy.statements import statements_of
@@ -56,27 +56,24 @@ def test_a_recorded_job_without_a_subscriber_fails_the_commit(app, database):
     assert rows(database, "SELECT id FROM outbox_message") == []
 
 
-def test_a_job_needs_durable_subscribers(new_engine):
-    app = plain_app(new_engine(), events=[Write])
-    app.subscriber("writer", event_type=Write)(lambda _: None)
+def test_a_job_that_the_broker_would_not_deliver_is_rejected(new_engine):
+    router = Router()
+    router.subscriber("writer", event_type=Write, topic="other")(lambda _: None)
+    broker = servers.redis_url()  # nothing connects to it
+    app = an_app(new_engine(), routers=[router], broker=broker, topic="shop", roles=[])
 
-    with pytest.raises(SubscriptionError, match="durable=True"):
+    with pytest.raises(SubscriptionError, match="is published to shop"):
         commit(app, Write(label="a"))
 
 
-@pytest.mark.parametrize(
-    ("new_app", "topic", "message"),
-    [(plain_app, None, "needs the consumer group"), (an_app, "other", "is published to shop")],
-)
-def test_a_job_that_the_broker_would_not_deliver_is_rejected(new_engine, new_app, topic, message):
-    router = Router()
-    router.subscriber("writer", event_type=Write, topic=topic)(lambda _: None)
-    broker = servers.redis_url()  # nothing connects to it
-    app = new_app(
-        new_engine(), routers=[router], broker=broker, topic="shop", roles=[], durable=True
-    )
+def test_a_job_is_rejected_if_the_event_manager_has_no_group(new_engine):
+    class WithoutGroup(CustomBroker):
+        _consumer_group = None
 
-    with pytest.raises(SubscriptionError, match=message):
+    event_manager = custom_broker("shop", WithoutGroup)
+    app = an_app(new_engine(), routers=[writing_router()], event_manager=event_manager, roles=[])
+
+    with pytest.raises(SubscriptionError, match="needs the consumer group"):
         commit(app, Write(label="a"))
 
 

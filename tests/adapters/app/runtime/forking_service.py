@@ -35,7 +35,8 @@ class Order(Base, Versioned, AggregateRoot, name="forking.order"):
 exiting = threading.Event()
 logging.basicConfig(level=logging.WARNING)
 engine = sa.create_engine(os.environ["DATABASE_URL"])
-app = Application(
+app = Application.service(
+    "forking",
     engine,
     metadata=Base.metadata,
     events=[Paid],

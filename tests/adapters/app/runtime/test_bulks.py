@@ -9,11 +9,10 @@ import sqlalchemy as sa
 from pragmatic_ddd.application.outbox.config import LARGE_COMMIT_SIZE
 from pragmatic_ddd.application.outbox.relay import copying
 from pragmatic_ddd.ports.outbox_message import Delivered, FailedTry
-from pragmatic_ddd_local import InMemoryEventManager
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.operations.doctor.row_checks import unclaimed_rows
 from pragmatic_ddd_sqlalchemy.store import priority
-from tests.adapters.app.wiring.test_capabilities import Proxy
+from tests.support.custom_broker import CustomBroker, custom_broker
 from tests.support.durable.service import (
     HOUR,
     MILLISECOND,
@@ -22,7 +21,6 @@ from tests.support.durable.service import (
     an_app,
     change,
     on_every_database,
-    plain_app,
     rows,
 )
 from tests.support.waiting import eventually
@@ -65,6 +63,23 @@ def send_all(store, batch_size=1):
 
 def aggregates_of(claimed):
     return [message.message.aggregate_id for message in claimed]
+
+
+def broker_that(before_send, *, concurrent_sends=100):
+    """Return a value for ``event_manager=``, whose sends pass the aggregate's id to a function.
+
+    With as many concurrent sends as there are eager workers, the relay takes the large commits.
+    """
+
+    class Broker(CustomBroker):
+        side_by_side = concurrent_sends
+        longest_call = dt.timedelta(milliseconds=500)
+
+        def _send(self, message, topic, addressee):
+            before_send(message.aggregate_id)
+            return super()._send(message, topic, addressee)
+
+    return custom_broker("orders", Broker)
 
 
 def eager_of(app):
@@ -241,11 +256,13 @@ def test_the_shutdown_waits_for_the_part_of_a_bulk_that_an_earlier_commit_holds_
     new_engine, database
 ):
     may_finish = threading.Event()
-    app = plain_app(new_engine(), {"outbox.poll-interval": "1h"})
 
-    @app.subscriber("ship")
-    def ship(event: Step) -> None:
-        assert event.label != "shared" or may_finish.wait(PATIENCE.total_seconds())
+    def hold_shared(aggregate):
+        assert aggregate != "shared" or may_finish.wait(PATIENCE.total_seconds())
+
+    app = an_app(
+        new_engine(), {"outbox.poll-interval": "1h"}, event_manager=broker_that(hold_shared)
+    )
 
     with app:
         commit(app, "shared")
@@ -257,26 +274,22 @@ def test_the_shutdown_waits_for_the_part_of_a_bulk_that_an_earlier_commit_holds_
 
 
 class HeldBroker:
-    """An event manager that counts as a broker, and holds its sends until the test allows them."""
+    """Sends one event at a time, and holds its sends until the test allows them."""
 
     def __init__(self):
         self.sent = []
         self.may_send = threading.Event()
+        self.create = broker_that(self._hold, concurrent_sends=1)
 
-    def wrap(self, serializer):
-        self._manager = InMemoryEventManager(serializer)
-        return Proxy(self._manager, {"publish_stored": self._publish})
-
-    def _publish(self, message):
+    def _hold(self, aggregate):
         assert self.may_send.wait(PATIENCE.total_seconds())
-        self.sent.append(message.aggregate_id)
-        return self._manager.publish_stored(message)
+        self.sent.append(aggregate)
 
 
 def test_without_a_relay_a_small_commit_takes_turns_with_a_bulk(new_engine):
     broker = HeldBroker()
     settings = {"outbox.eager.workers": 1}
-    app = plain_app(new_engine(), settings, event_manager=broker.wrap, roles="write")
+    app = an_app(new_engine(), settings, event_manager=broker.create, roles="write")
 
     with app:
         commit(app, *bulk("order", 100))
@@ -292,7 +305,7 @@ def test_a_bulk_keeps_the_eager_workers_if_the_relay_would_send_one_event_at_a_t
     broker = HeldBroker()
     broker.may_send.set()
 
-    with plain_app(new_engine(), event_manager=broker.wrap) as app:
+    with an_app(new_engine(), event_manager=broker.create) as app:
         commit(app, *bulk("order"))
 
         assert eager_of(app)._threads

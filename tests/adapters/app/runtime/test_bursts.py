@@ -24,7 +24,6 @@ from tests.support.durable.service import (
     Step,
     an_app,
     on_every_database,
-    plain_app,
     rows,
 )
 from tests.support.waiting import eventually
@@ -290,7 +289,7 @@ def test_a_relay_that_cannot_send_gets_no_commits(
 
 def test_a_relay_with_a_backlog_gets_commits_only_after_it_has_caught_up(new_engine, monkeypatch):
     monkeypatch.setattr(relay_progress, "_MAX_BUSY_SECONDS", 0.0)
-    app = plain_app(new_engine(), SETTINGS | {"outbox.batch-size": 5})
+    app = an_app(new_engine(), SETTINGS | {"outbox.batch-size": 5})
     app.subscriber("ship", event_type=Step)(lambda _: None)
     states_after_rounds = []
     sleep = OutboxRelay._sleep
@@ -300,7 +299,7 @@ def test_a_relay_with_a_backlog_gets_commits_only_after_it_has_caught_up(new_eng
         sleep(relay, *arguments, **options)
 
     monkeypatch.setattr(OutboxRelay, "_sleep", note_state)
-    commit(plain_app(app.engine, roles=[]), *bulk("backlog", 12))
+    commit(an_app(app.engine, roles=[]), *bulk("backlog", 12))
 
     with app:
         eventually(lambda: len(states_after_rounds) >= 3)
@@ -315,7 +314,7 @@ def test_without_a_relay_that_is_as_fast_the_queue_keeps_growing(
     broker = HeldBroker()
     broker.may_send.set()
     settings = SETTINGS | {"outbox.eager.workers": 2}
-    app = plain_app(new_engine(), settings, event_manager=broker.wrap, roles=roles, metrics=metrics)
+    app = an_app(new_engine(), settings, event_manager=broker.create, roles=roles, metrics=metrics)
 
     with running(app, workers_may_send):
         for name in "abcde":

@@ -387,7 +387,7 @@ def test_it_neither_listens_nor_notifies_nor_warns(database, new_engine, receive
 def test_behind_a_pooler_it_notifies_but_does_not_listen(
     database, new_engine, received, tmp_path, caplog
 ):
-    caplog.set_level(logging.DEBUG, listener.__name__)
+    caplog.set_level(logging.DEBUG, listener._logger.name)
     url = database.url
     login = {"user": url.username, "password": url.password or ""}
     with disposable("pgbouncer", tmp_path, server=(url.host, url.port), **login) as pool:
@@ -407,7 +407,7 @@ def test_behind_a_pooler_it_notifies_but_does_not_listen(
 def test_without_the_privilege_to_notify_it_retries_slowly_and_does_not_warn(
     database, new_engine, caplog
 ):
-    caplog.set_level(logging.DEBUG, notifications.__name__)
+    caplog.set_level(logging.DEBUG, notifications._logger.name)
     role = f"worker_{secrets.token_hex(6)}"
     engine = new_engine(database.url.set(username=role, password=role))
     with database.begin() as connection:

@@ -56,7 +56,6 @@ class Shop:
         self._new_engine = new_engine
 
     def release(self, name, handlers=(("payments", Charge),), *, engine=None, **options):
-        """Return a service, or with ``name=None`` an application of the plain constructor."""
         router = Router()
         for subscriber, job_class in handlers:
             router.subscriber(subscriber, event_type=job_class)(
@@ -66,10 +65,7 @@ class Shop:
         options["settings"] = {"outbox.poll-interval": "50ms"} | options.get("settings", {})
         metadata = sa.MetaData()
         database = engine or self._new_engine()
-        if name is None:
-            app = Application(database, metadata=metadata, durable=True, **options)
-        else:
-            app = Application.service(name, database, metadata=metadata, **options)
+        app = Application.service(name, database, metadata=metadata, **options)
         if engine is not None and engine.dialect.name == "sqlite":
             start_in_wal_mode(engine)
             metadata.create_all(engine)
@@ -144,9 +140,8 @@ def test_a_renamed_service_is_refused_while_the_old_one_runs(shop, database, cap
         lambda shop: {"name": shop.new},
         lambda shop: {"name": "shop", "group": shop.new},
         lambda shop: {"name": "shop", "settings": {"redis.consumer-group": shop.new}},
-        lambda shop: {"name": None, "group": shop.new},
     ],
-    ids=["name", "argument", "setting", "plain constructor"],
+    ids=["name", "argument", "setting"],
 )
 def test_no_process_registers_the_new_group(shop, database, naming):
     app = shop.release(handlers=[*BOTH, ("added", Charge)], **naming(shop))
@@ -224,22 +219,25 @@ def test_the_new_group_is_accepted_after_the_move(shop, database, caplog):
     assert warnings_in(caplog) == []
 
 
-def test_the_plain_constructor_can_still_add_its_first_broker(shop, database):
-    with shop.without_broker(None) as app:
+def test_a_group_with_the_name_of_the_outbox_is_not_left_behind_by_a_first_broker(shop, database):
+    with shop.without_broker("shop", group="outbox_message") as app:
         shop.run(app, "never on the broker")
 
-    commit(shop.release(None, group=shop.new), "accepted")
+    with pytest.raises(ConfigurationError, match="move --from-group outbox_message"):
+        commit(shop.release(shop.new), "refused")
+    assert groups(database) == {"outbox_message"}
 
+    commit(shop.release(shop.new, settings={"durable.served-elsewhere": "outbox_message"}), "ok")
     assert groups(database) == {"outbox_message", shop.new}
 
 
 @on_redis
 def test_a_group_with_the_name_of_the_outbox_counts_if_it_has_a_broker(shop):
-    with shop.release(None, group="outbox_message") as app:
+    with shop.release("shop", group="outbox_message") as app:
         shop.run(app, "through the broker")
 
-    with pytest.raises(ConfigurationError, match="has already handled"):
-        shop.release(None, group=shop.new).start()
+    with pytest.raises(ConfigurationError, match="move --from-group outbox_message"):
+        shop.release(shop.new).start()
 
 
 @on_postgresql

@@ -15,8 +15,8 @@ pytestmark = needs_fork
 
 @pytest.mark.parametrize(
     "command",
-    [["-m", _WORKER], ["-m", "pragmatic_ddd_relay", "run", "--app", f"{_WORKER}:app"]],
-    ids=["app.run", "relay"],
+    [["-m", _WORKER], ["-m", "pragmatic_ddd_cli", "run", "--app", f"{_WORKER}:app"]],
+    ids=["app.run", "command"],
 )
 @pytest.mark.extended
 def test_a_signal_to_a_forked_child_stops_the_child_and_not_the_worker(command, tmp_path):

@@ -14,7 +14,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_local import CountingMetrics
-from tests.adapters.app.shop import FAST_RETRIES, Paid, an_app, database, plain_app
+from tests.adapters.app.shop import FAST_RETRIES, Paid, an_app, database
 from tests.support import servers
 from tests.support.script import child_environment, command_for
 from tests.support.tcp_gate import TcpGate
@@ -39,16 +39,13 @@ def consuming(engine, broker, topic, group, settings=None):
     return app
 
 
-@pytest.mark.parametrize(
-    ("new_app", "parts"), [(an_app, ["timers", "subscribers"]), (plain_app, ["consumers"])]
-)
-def test_the_report_lists_the_parts_that_this_process_runs(engine, new_app, parts):
-    app = new_app(engine)
+def test_the_report_lists_the_parts_that_this_process_runs(engine):
+    app = an_app(engine)
     app.subscriber("record", event_type=Paid)(lambda _: None)
     assert statuses(app) == [503, 503]
     with app:
         eventually(lambda: statuses(app) == [200, 200])
-        assert list(app.health().components) == ["application", "relay", *parts]
+        assert list(app.health().components) == ["application", "relay", "timers", "subscribers"]
     assert statuses(app) == [503, 503]
     app.start(roles=[])
     assert list(app.health().components) == ["application"]

@@ -12,8 +12,10 @@ import redis
 import sqlalchemy as sa
 
 from pragmatic_ddd_app import Application, Job, Retry, Router, enqueue
+from pragmatic_ddd_redis import RedisConfig, RedisStreamsEventManager
 from tests.support import servers
-from tests.support.durable.service import Step, publish
+from tests.support.brokers.topics import only
+from tests.support.durable.service import Step, an_app, publish
 from tests.support.script import ROOT
 from tests.support.waiting import eventually
 
@@ -101,24 +103,20 @@ def test_each_call_of_a_durable_subscriber_has_the_fields(new_engine, log):
 @pytest.mark.service("redis")
 def test_a_retry_on_a_broker_has_the_fields(new_engine, log):
     topic = f"fields-{secrets.token_hex(4)}"
-    app = Application.service(
-        topic,
-        new_engine(),
-        metadata=sa.MetaData(),
-        events=[Step],
-        durable=False,
-        broker=servers.redis_url(),
-        topic=topic,
-    )
+    url = servers.redis_url()
+    publisher = an_app(new_engine(), broker=url, topic=topic)
+    config = RedisConfig(url=url, consumer_group=topic)
+    consumer = RedisStreamsEventManager(config, publisher.outbox.encoding.serializer, only(topic))
 
-    @app.subscriber("ship")
     def ship(event: Step) -> None:
         raise TimeoutError
 
-    with app:
-        publish(app, "a1")
+    consumer.register_subscriber("ship", Step, ship)
+
+    with consumer, publisher:
+        publish(publisher, "a1")
         eventually(log.fields)
-    with redis.Redis.from_url(servers.redis_url()) as client:
+    with redis.Redis.from_url(url) as client:
         client.delete(*client.keys(f"*{topic}*"))
 
     fields = log.fields()[0]

@@ -1,12 +1,11 @@
-"""``relay_application()`` does not disturb an application that is running."""
+"""The relay of ``run --once`` does not disturb an application that is running."""
 
 import contextlib
 
 import pytest
 
-from pragmatic_ddd_local import InMemoryEventManager
-from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
-from tests.adapters.app.shop import Order, Paid, Shipped, an_app, database
+from pragmatic_ddd.application.outbox import RelayService
+from tests.adapters.app.shop import Order, Paid, an_app, database
 from tests.support.waiting import eventually
 from tests.support.warning_codes import warning_codes
 
@@ -24,7 +23,7 @@ def test_commits_still_reach_the_running_senders(engine, caplog):
 
     with app:
         assert app.wait_until_idle()
-        second = app.relay_application()
+        second = app._lifecycle.relay_application()
         with contextlib.ExitStack() as stack:
             for part in second.lifecycles:
                 part.start()
@@ -40,7 +39,7 @@ def test_commits_still_reach_the_running_senders(engine, caplog):
 
 def test_a_commit_in_the_relays_process_does_not_report_a_missing_start(engine, caplog):
     app = an_app(engine)
-    app.relay_application()
+    app._lifecycle.relay_application()
 
     with app.session() as session, session.begin():
         session.add(Order(id=1).pay(5))
@@ -48,12 +47,8 @@ def test_a_commit_in_the_relays_process_does_not_report_a_missing_start(engine, 
     assert warning_codes(caplog) == []
 
 
-def test_sharing_an_event_manager_with_the_running_application_is_reported(engine, caplog):
-    manager = InMemoryEventManager(OrjsonEventSerializer(EventTypeRegistry(Paid, Shipped)))
-    app = an_app(engine, event_manager=manager, durable=False)
-    app.subscriber("packing", event_type=Paid)(lambda _: None)
+def test_the_missing_subscribers_are_reported_only_once(engine, caplog):
+    app = an_app(engine)
 
-    with app:
-        app.relay_application()
-
-    assert warning_codes(caplog) == ["shared-event-manager"]
+    assert RelayService(application=app._lifecycle.relay_application()).run_once() == 0
+    assert warning_codes(caplog) == ["no-subscribers"]

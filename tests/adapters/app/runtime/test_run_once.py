@@ -5,9 +5,9 @@ import datetime as dt
 import pytest
 import sqlalchemy as sa
 
+from pragmatic_ddd.application.outbox import RelayService
 from pragmatic_ddd_app import RateLimit
 from pragmatic_ddd_app.runtime import lifecycle
-from pragmatic_ddd_relay import RelayService
 from tests.support.durable.service import (
     HOUR,
     Echo,
@@ -48,7 +48,7 @@ def run_once(new_engine, database):
         metadata.create_all(database)
         publish(app, " ".join(f"{'ab'[number % 2]}{number}" for number in range(events)))
 
-        assert RelayService(application=app.relay_application()).run_once() == 0
+        assert RelayService(application=app._lifecycle.relay_application()).run_once() == 0
 
         assert rows(database, "SELECT 1 FROM durable_queue WHERE claimed > 0") == []
         names = ("mail", "audit", "receipts")

@@ -8,14 +8,13 @@ import pytest
 from pragmatic_ddd.ports.outbox_message import Delivered, FailedTry
 from pragmatic_ddd_sqlalchemy.store.internals import StoreInternals
 from tests.adapters.app import shop
-from tests.adapters.app.runtime.test_bulks import bulk, commit, eager_of
+from tests.adapters.app.runtime.test_bulks import broker_that, bulk, commit, eager_of
 from tests.support.durable.service import (
     HOUR,
     PATIENCE,
     Step,
     an_app,
     on_every_database,
-    plain_app,
     rows,
 )
 from tests.support.script import run_program
@@ -50,11 +49,10 @@ def test_it_sends_the_rows_that_were_claimed_on_insert_and_then_released(tmp_pat
     settings = SETTINGS | {
         "outbox.eager.workers": 1,
         "outbox.grace": "3s",
-        "event.local.longest-call": "500ms",
     }
+    slow_broker = broker_that(lambda _: time.sleep(0.25))
     with shop.database("sqlite", tmp_path) as engine:
-        app = shop.plain_app(engine, settings=settings)
-        app.subscriber("ship", event_type=shop.Paid)(lambda _: time.sleep(0.25))
+        app = shop.an_app(engine, settings=settings, event_manager=slow_broker)
 
         with app:
             for order_id in range(18):
@@ -65,14 +63,13 @@ def test_it_sends_the_rows_that_were_claimed_on_insert_and_then_released(tmp_pat
 
 
 def test_it_does_not_wait_while_another_writer_keeps_the_relay_busy(new_engine, database):
-    importer = plain_app(new_engine(), roles=[])
-    app = plain_app(new_engine(), SETTINGS)
+    importer = an_app(new_engine(), roles=[])
 
-    @app.subscriber("index")
-    def index(event: Step) -> None:
-        if event.label == "imported":
+    def import_another(aggregate):
+        if aggregate == "imported":
             commit(importer, "imported")
 
+    app = an_app(new_engine(), SETTINGS, event_manager=broker_that(import_another))
     commit(importer, "imported")
     with app:
         commit(app, *bulk("order"))
@@ -83,8 +80,8 @@ def test_it_does_not_wait_while_another_writer_keeps_the_relay_busy(new_engine, 
 
 
 def test_it_does_not_wait_for_a_row_behind_that_of_another_process(new_engine, database):
-    other = plain_app(new_engine(), roles=[])
-    app = plain_app(new_engine(), SETTINGS)
+    other = an_app(new_engine(), roles=[])
+    app = an_app(new_engine(), SETTINGS)
     app.subscriber("ship", event_type=Step)(lambda _: None)
     commit(other, "shared")
     other.store.claim_pending(batch_size=1, lease=HOUR)
@@ -98,10 +95,10 @@ def test_it_does_not_wait_for_a_row_behind_that_of_another_process(new_engine, d
 
 
 def test_it_does_not_wait_for_its_row_that_another_relay_has_claimed(new_engine, database):
-    other = plain_app(new_engine(), roles=[])
-    app = plain_app(new_engine(), SETTINGS | {"outbox.batch-size": 1})
+    other = an_app(new_engine(), roles=[])
     may_continue = threading.Event()
-    app.subscriber("ship", event_type=Step)(lambda _: may_continue.wait(PATIENCE.total_seconds()))
+    held_broker = broker_that(lambda _: may_continue.wait(PATIENCE.total_seconds()))
+    app = an_app(new_engine(), SETTINGS | {"outbox.batch-size": 1}, event_manager=held_broker)
 
     with app:
         commit(app, *bulk("order"))
@@ -118,7 +115,7 @@ def test_a_query_that_hangs_does_not_outlast_the_timeout(new_engine, monkeypatch
     monkeypatch.setattr(
         StoreInternals, "has_sendable", lambda *_: not may_return.wait(PATIENCE.total_seconds())
     )
-    app = plain_app(new_engine(), SETTINGS | {"outbox.eager.shutdown-timeout": "100ms"})
+    app = an_app(new_engine(), SETTINGS | {"outbox.eager.shutdown-timeout": "100ms"})
     app.subscriber("ship", event_type=Step)(lambda _: None)
 
     with app:
@@ -131,7 +128,7 @@ def test_a_query_that_hangs_does_not_outlast_the_timeout(new_engine, monkeypatch
 
 @on_every_database
 def test_a_row_is_sendable_unless_it_is_sent_has_failed_or_is_behind_another(new_engine):
-    writer = plain_app(new_engine(), roles=[])
+    writer = an_app(new_engine(), roles=[])
     store = writer.store
     commit(writer, "sent", "retried", "dead", "claimed")
     sent, retried, dead, _ = store.claim_pending(batch_size=4, lease=HOUR)

@@ -11,7 +11,6 @@ from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from pragmatic_ddd.errors import (
-    ConfigurationError,
     EventNotHandledError,
     OutboxSchemaError,
     OutboxStoreError,
@@ -34,7 +33,6 @@ from tests.support.durable.service import (
     change,
     notes,
     on_every_database,
-    plain_app,
     record,
 )
 from tests.support.durable.workflow import (
@@ -370,8 +368,6 @@ def test_invalid_calls_are_rejected(app, new_engine):
         app.wait_until_handled([], "notes", timeout=5)
     with pytest.raises(ValueError, match="timeout"):
         app.wait_until_handled([], "notes", timeout=-HOUR)
-    with pytest.raises(ConfigurationError, match="durable=True"):
-        plain_app(new_engine()).wait_until_handled([], "notes")
     with pytest.raises(TypeError, match="a session or a unit of work"):
         app.committed_events(app.engine)
 

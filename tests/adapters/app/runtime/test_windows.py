@@ -15,9 +15,9 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from pragmatic_ddd.application.background import loop_factory
 from pragmatic_ddd.application.launch.main_loop import run_main
+from pragmatic_ddd.application.outbox import RelayService
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_rabbitmq.transport import _wait_for_any
-from pragmatic_ddd_relay import RelayService
 
 
 @pytest.fixture
@@ -61,7 +61,7 @@ def test_the_relay_service_selects_only_sockets(tmp_path, monkeypatch):
     app = Application.service("shop", engine, metadata=metadata)
     metadata.create_all(engine)
 
-    assert RelayService(application=app.relay_application()).run_once() == 0
+    assert RelayService(application=app._lifecycle.relay_application()).run_once() == 0
 
 
 def test_the_rabbitmq_transport_waits_without_poll(monkeypatch):

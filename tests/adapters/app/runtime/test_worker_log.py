@@ -19,7 +19,6 @@ from pragmatic_ddd_cli.terminal import set_up_logging
 from tests.support.durable.fixtures import database, database_named, new_engine
 from tests.support.durable.service import HOUR, Note, Step, an_app, publish, rows
 from tests.support.durable.workflow import idle
-from tests.support.script import ROOT
 from tests.support.waiting import eventually
 
 __all__ = ["database", "database_named", "new_engine"]
@@ -31,7 +30,6 @@ ONCE = Retry(attempts=1)
 @pytest.fixture(autouse=True)
 def log_everything(caplog):
     caplog.set_level(logging.DEBUG, "pragmatic_ddd")
-    caplog.set_level(logging.DEBUG, "pragmatic_ddd_app")
 
 
 def records_of(caplog, *modules):
@@ -53,14 +51,12 @@ def test_the_command_prints_its_version(capsys):
 
 @pytest.mark.parametrize(("level", "is_logged"), [("info", True), (None, False)])
 def test_an_explicit_level_applies_although_logging_is_configured(level, is_logged, caplog):
-    packages = [path.name for path in (ROOT / "adapters").iterdir()]
-    for package in ("pragmatic_ddd", *packages):
-        caplog.set_level(logging.NOTSET, package)  # the fixture restores it afterwards
+    caplog.set_level(logging.NOTSET, "pragmatic_ddd")  # the fixture restores it afterwards
     caplog.set_level(logging.WARNING)
 
     set_up_logging(level)
 
-    for name in ("pragmatic_ddd.application.durable.call_log", "pragmatic_ddd_kafka.consumer"):
+    for name in ("pragmatic_ddd.application.durable.call_log", "pragmatic_ddd.kafka.consumer"):
         assert logging.getLogger(name).isEnabledFor(logging.INFO) is is_logged
     assert not logging.getLogger("shop").isEnabledFor(logging.INFO)
 
@@ -88,7 +84,7 @@ def test_a_worker_logs_its_set_up_and_each_call_at_info(new_engine, caplog):
     app.recurring("yearly", cron="0 3 29 2 *", timezone="UTC", event=tick)
     publish(app, "a-private-field")
 
-    assert RelayService(application=app.relay_application()).run_once() == 0
+    assert RelayService(application=app._lifecycle.relay_application()).run_once() == 0
 
     version, ship, _, schedule = (record.message for record in records_of(caplog, "start_log"))
     assert version.startswith(f"pragmatic-ddd {VERSION} is starting in process ")
@@ -223,8 +219,14 @@ def test_a_skipped_call_that_keeps_running_is_reported(new_engine, caplog):
 def test_the_start_shows_no_credentials(caplog, url, shown):
     engine = sa.create_engine(f"postgresql+psycopg://{url}")
     broker = "redis://ops:secret@127.0.0.1:1/0"
-    app = Application(
-        engine, metadata=sa.MetaData(), events=[Step], broker=broker, topic="shop", group="mail"
+    app = Application.service(
+        "shop",
+        engine,
+        metadata=sa.MetaData(),
+        events=[Step],
+        broker=broker,
+        topic="shop",
+        group="mail",
     )
 
     (line,) = start_lines(caplog, app)

@@ -7,11 +7,12 @@ import traceback
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
+from sqlalchemy.orm import Session
 
 from pragmatic_ddd.errors import ConfigurationError, SubscriptionError
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, create_sqlite_engine
-from tests.adapters.app.shop import Base, Order, Paid, Shipped, an_app, database, plain_app
+from tests.adapters.app.shop import Base, Order, Paid, Shipped, an_app, database
 
 _KAFKA = "kafka://127.0.0.1:29092"
 _SECRET = "top" + "secret"
@@ -81,11 +82,11 @@ def test_a_missing_client_names_the_install_command(engine):
 
 
 def event_only(event: Paid): ...
-def with_session(event: Paid, session): ...
+def with_session(event: Paid, session: Session): ...
 def unannotated(event): ...
 def unlisted(event: Shipped): ...
 def not_an_event(event: Order): ...
-async def awaited(event: Paid, session): ...
+async def awaited(event: Paid, session: Session): ...
 def generator(event: Paid):
     yield
 
@@ -95,16 +96,10 @@ def generator(event: Paid):
     [
         (unannotated, {}, "annotate .* or pass event_type=; got no annotation$"),
         (not_an_event, {}, "annotate .*Order"),
-        (unlisted, {}, r"add Shipped to Application\(events="),
-        (with_session, {}, "pass inbox=True"),
-        (event_only, {"inbox": True}, "must take two arguments"),
-        (with_session, {"inbox": "yes"}, "inbox must be"),
-        (awaited, {"inbox": True}, "needs an AsyncEngine"),
-        (functools.wraps(awaited)(lambda *_: None), {"inbox": True}, "AsyncEngine"),
+        (unlisted, {}, r"add Shipped to Application\.service\(events="),
+        (awaited, {}, "needs an AsyncEngine"),
+        (functools.wraps(awaited)(lambda *_: None), {}, "AsyncEngine"),
         (generator, {}, "must not be a generator"),
-        (with_session, {"inbox": "watermark", "condition": bool}, "every event in order"),
-        (with_session, {"inbox": True, "on_gap": object()}, "on_gap needs"),
-        (event_only, {"delivery": "delayed"}, "delivery must be"),
         (event_only, {"condition": True}, "condition must be a function"),
         (event_only, {"condition": lambda: True}, "condition must be a function"),
         (event_only, {"depends_on": "mail"}, "depends_on must be a sequence"),
@@ -131,37 +126,29 @@ def test_a_subscriber_needs_a_unique_name_and_must_precede_the_start(engine):
         app.subscriber("late")(event_only)
 
 
-def test_subscribers_without_a_group_stop_the_start(engine):
-    app = plain_app(engine, broker=_KAFKA, topic="shop")
-    app.subscriber("packing")(event_only)
-
-    with pytest.raises(ConfigurationError, match='group="warehouse"'):
-        app.start()
-
-
 def test_an_in_memory_database_stops_the_start():
     with pytest.raises(ConfigurationError, match="single connection"):
         an_app(sa.create_engine("sqlite://")).start()
 
 
 def test_an_async_engine_rejects_the_sync_forms(tmp_path):
-    app = plain_app(create_async_engine(f"sqlite+aiosqlite:///{tmp_path}/shop.db"))
+    app = an_app(create_async_engine(f"sqlite+aiosqlite:///{tmp_path}/shop.db"))
 
     with pytest.raises(TypeError, match="async with app"), app:
         pass
     with pytest.raises(TypeError, match=r"async with app\.unit_of_work"), app.unit_of_work():
         pass
     with pytest.raises(SubscriptionError, match="must be an async def"):
-        app.subscriber("packing", inbox=True)(with_session)
+        app.subscriber("packing")(with_session)
 
 
-def test_an_async_inbox_handler_must_not_declare_a_sync_session(tmp_path):
-    app = plain_app(create_async_engine(f"sqlite+aiosqlite:///{tmp_path}/shop.db"))
+def test_an_async_handler_must_not_declare_a_sync_session(tmp_path):
+    app = an_app(create_async_engine(f"sqlite+aiosqlite:///{tmp_path}/shop.db"))
 
-    async def pack(event: Paid, session: sa.orm.Session): ...
+    async def pack(event: Paid, session: Session): ...
 
     with pytest.raises(SubscriptionError, match="as AsyncSession"):
-        app.subscriber("packing", inbox=True)(pack)
+        app.subscriber("packing")(pack)
 
 
 def test_a_store_on_another_database_is_rejected(engine, tmp_path):

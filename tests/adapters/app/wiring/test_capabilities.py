@@ -11,10 +11,11 @@ from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd.errors import ConfigurationError, InfrastructureError
 from pragmatic_ddd.ports import ConsumerLag
 from pragmatic_ddd_app.doctor import subscriber_checks
-from pragmatic_ddd_local import CountingMetrics, InMemoryEventManager
+from pragmatic_ddd_local import CountingMetrics
 from pragmatic_ddd_redis import RedisConfig, RedisStreamsEventManager
-from tests.adapters.app.shop import Paid, Shipped, plain_app
+from tests.adapters.app.shop import Paid, Shipped, an_app
 from tests.adapters.app.test_application import engine
+from tests.support.custom_broker import CustomBroker
 
 __all__ = ["engine"]
 
@@ -40,8 +41,8 @@ class Proxy:
 
 
 def app_with(engine, **members):
-    app = plain_app(
-        engine, event_manager=lambda serializer: Proxy(InMemoryEventManager(serializer), members)
+    app = an_app(
+        engine, event_manager=lambda serializer: Proxy(CustomBroker(serializer, Topics()), members)
     )
     app.subscriber("packing", event_type=Paid)(lambda _: None)
     return app
@@ -73,7 +74,6 @@ def test_members_are_found_through_a_proxy(engine):
         create_topics=lambda topics, _: topics,
         dead_letter_queue=lambda: "queue",
         check_health=lambda: ComponentHealth.not_ready("rebalancing"),
-        wait_until_idle=lambda _: False,
     )
 
     assert app.create_topics() == ["parcels", "payments"]
@@ -83,7 +83,6 @@ def test_members_are_found_through_a_proxy(engine):
     ]
     with app:
         assert app.health().components["consumers"].detail == "rebalancing"
-        assert not app.wait_until_idle()
 
 
 def test_missing_members_and_members_that_are_none_are_not_used(engine):
@@ -157,7 +156,7 @@ def test_the_lag_is_not_read_without_the_broker_or_the_consume_role(engine, opti
 
 
 def threshold_of(app):
-    return app.relay_application().relay.publisher.slow_handler_threshold.total_seconds()
+    return app._lifecycle.relay_application().relay.publisher.slow_handler_threshold.total_seconds()
 
 
 def test_the_slow_handler_threshold_reaches_the_event_manager(engine):
@@ -170,19 +169,19 @@ def test_the_slow_handler_threshold_reaches_the_event_manager(engine):
             config, serializer, Topics(), slow_handler_threshold=threshold
         )
 
-    assert threshold_of(plain_app(engine, broker=url, topic="shop")) == 60
-    assert threshold_of(plain_app(engine, broker=url, topic="shop", settings=settings)) == 5
-    assert threshold_of(plain_app(engine, event_manager=own)) == 7
-    assert threshold_of(plain_app(engine, event_manager=own, settings=settings)) == 5
-    assert plain_app(engine, settings=settings).diagnose() == []
+    assert threshold_of(an_app(engine, broker=url, topic="shop")) == 60
+    assert threshold_of(an_app(engine, broker=url, topic="shop", settings=settings)) == 5
+    assert threshold_of(an_app(engine, event_manager=own)) == 7
+    assert threshold_of(an_app(engine, event_manager=own, settings=settings)) == 5
+    assert an_app(engine, settings=settings).diagnose() == []
 
 
 def test_an_invalid_or_misspelt_slow_handler_threshold_is_reported(engine):
     with pytest.raises(ConfigurationError, match=r"consumer\.slow-handler-threshold"):
-        plain_app(engine, settings={"consumer.slow-handler-threshold": "0s"})
+        an_app(engine, settings={"consumer.slow-handler-threshold": "0s"})
 
     settings = {"consumer.slow-handler-treshold": "5s", "consumer.name": "the service's own"}
-    (finding,) = plain_app(engine, settings=settings).diagnose()
+    (finding,) = an_app(engine, settings=settings).diagnose()
 
     assert "did you mean consumer.slow-handler-threshold?" in finding.fix
 
@@ -195,7 +194,7 @@ def test_a_custom_event_manager_without_metrics_gets_the_applications(engine):
             config = RedisConfig(url="redis://127.0.0.1:63799")
             return RedisStreamsEventManager(config, serializer, Topics(), **options)
 
-        app = plain_app(engine, event_manager=create, metrics=shared)
-        return app.relay_application().relay.publisher.metrics
+        app = an_app(engine, event_manager=create, metrics=shared)
+        return app._lifecycle.relay_application().relay.publisher.metrics
 
     assert (metrics_with(), metrics_with(metrics=own)) == (shared, own)

@@ -141,7 +141,7 @@ def test_without_connect_the_process_is_live_and_reports_the_lag(engine, closed_
 
     assert (gauge("unconfirmed"), gauge("oldest_unsent_age_seconds")) == (1, 0)
     assert "cannot confirm" in caplog.text
-    lifecycles = app.relay_application().lifecycles
+    lifecycles = app._lifecycle.relay_application().lifecycles
     assert any(isinstance(lifecycle, ConfirmationLoop) for lifecycle in lifecycles)
 
 
@@ -151,7 +151,8 @@ def test_the_connector_routes_an_alias_like_the_relay(engine, closed_port, defau
     class Received(DomainEvent, name="shop.received", aliases=("shop.got", "shop.taken")): ...
 
     topics = {"event.topic.shop.received": "payments", "event.topic.shop.got": "old-payments"}
-    app = Application(
+    app = Application.service(
+        "shop",
         engine,
         metadata=sa.MetaData(),
         events=[Received],

@@ -18,6 +18,7 @@ from pragmatic_ddd_local import CountingMetrics, InMemoryEventManager, InMemoryO
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer, TextFormat, ValueCodecs
 from pragmatic_ddd_punq import register_core_services
 from tests.adapters.app.shop import Paid, Shipped, an_app, database
+from tests.support.custom_broker import CustomBroker, topics_with
 from tests.support.warning_codes import warning_codes
 
 
@@ -106,7 +107,7 @@ def test_the_check_calls_no_factory(engine, caplog, scope):
         ("REDIS_URL", {}, []),
         ("REDIS_URL", {"settings": {"redis.url": "redis://broker"}}, ["ignored-setting"]),
         ("ROCKETMQ_NAME_SERVER", {"roles": []}, []),
-        ("ROCKETMQ_NAME_SERVER", {"event_manager": InMemoryEventManager, "durable": False}, []),
+        ("ROCKETMQ_NAME_SERVER", {"event_manager": InMemoryEventManager}, []),
         ("ROCKETMQ_NAME_SERVER", {"event_manager": InMemoryEventManager, "topic": "shop"}, []),
         ("ROCKETMQ_NAME_SERVER", {"topic": "shop"}, ["topic-without-broker"]),
     ],
@@ -164,9 +165,8 @@ def test_a_serializer_that_only_the_event_manager_has_is_reported(
 ):
     app = an_app(
         engine,
-        event_manager=InMemoryEventManager(for_manager()),
+        event_manager=CustomBroker(for_manager(), topics_with("shop")),
         serializer=for_application and for_application(),
-        durable=False,
         roles=[],  # a process that only writes is the one that encodes
     )
 

@@ -1,9 +1,8 @@
-"""The outbox archive, and the purges that an application runs."""
+"""The outbox archive, and the purge that an application runs."""
 
 import asyncio
 import contextlib
 import datetime as dt
-import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -14,11 +13,10 @@ from pragmatic_ddd.errors import ConfigurationError, OutboxSchemaError, OutboxSt
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, delivered
 from pragmatic_ddd_sqlalchemy import (
     SqlAlchemyOutboxStore,
-    inbox_table,
     make_sqlite_safe,
     outbox_archive_table,
 )
-from tests.adapters.app.shop import ASYNC_DRIVERS, Paid, column, database, plain_app
+from tests.adapters.app.shop import ASYNC_DRIVERS, an_app, column, database
 from tests.support import databases
 from tests.support.databases import EVERY_DATABASE, OutboxDatabase
 from tests.support.waiting import eventually
@@ -112,72 +110,39 @@ def test_nothing_is_deleted_while_the_archive_is_missing(outbox, store):
 
 
 def test_invalid_retention_options_are_rejected(engine):
-    store = plain_app(engine).store
+    store = an_app(engine).store
     assert "outbox_archive" not in store.table.metadata.tables
     with pytest.raises(ValueError, match=r"outbox_archive_table\(\), got 'outbox_message'"):
         SqlAlchemyOutboxStore(engine, archive=store.table)
     with pytest.raises(TypeError, match="archive"):
         SqlAlchemyOutboxStore(engine, archive=True)
     with pytest.raises(ConfigurationError, match="either archive or store"):
-        plain_app(engine, store=store, archive=True)
-    with pytest.raises(ConfigurationError, match=r"inbox\.retention"):
-        plain_app(engine, settings={"inbox.retention": "0s"})
+        an_app(engine, store=store, archive=True)
     with pytest.raises(OutboxSchemaError, match="outbox_archive does not exist"):
-        plain_app(engine, metadata=sa.MetaData(), archive=True).start()
-
-
-def fill_inbox(engine, count):
-    now = dt.datetime.now(dt.UTC)
-    times = {"recent": now - dt.timedelta(days=28)}
-    times |= {str(number): now - dt.timedelta(days=32) for number in range(count)}
-    values = [{"subscriber": "s", "message_id": key, "handled_at": at} for key, at in times.items()]
-    with engine.begin() as connection:
-        connection.execute(inbox_table(sa.MetaData()).insert(), values)
+        an_app(engine, metadata=sa.MetaData(), archive=True).start()
 
 
 @pytest.mark.parametrize("driver", ["sqlite", *ASYNC_DRIVERS])
-def test_an_application_archives_the_outbox_and_purges_the_inbox(driver, tmp_path):
+def test_an_application_archives_the_outbox(driver, tmp_path):
     with database(driver, tmp_path) as direct:
         make_sqlite_safe(direct)
         url, metadata = direct.url.set(drivername=driver), sa.MetaData()
-        app = plain_app(
+        app = an_app(
             direct if driver == "sqlite" else create_async_engine(url),
             metadata=metadata,
             archive=True,
-            settings={"outbox.retention": "1min", "inbox.retention": "30d"},
+            settings={"outbox.retention": "1min"},
         )
-
-        async def pack(event: Paid, session): ...
-
-        handler = (lambda *_: None) if driver == "sqlite" else pack
-        app.subscriber("packing", event_type=Paid, inbox=True)(handler)
         metadata.create_all(direct)
         send_long_ago(OutboxDatabase(direct, app.store.table), [a_message("old")])
-        fill_inbox(direct, 1100)
 
         def is_done():
-            tables = ("outbox_message", "outbox_archive", "inbox_message")
+            tables = ("outbox_message", "outbox_archive")
             found = [column(direct, f"SELECT message_id FROM {table}") for table in tables]
-            return found == [[], ["old"], ["recent"]]
+            return found == [[], ["old"]]
 
         async def run():
             async with app.lifespan():
                 await asyncio.to_thread(eventually, is_done)
 
         asyncio.run(run())
-
-    assert "inbox-purge" not in [thread.name for thread in threading.enumerate()]
-
-
-@pytest.mark.parametrize(
-    ("settings", "roles"), [({}, "relay,consume"), ({"inbox.retention": "1d"}, [])]
-)
-def test_the_inbox_is_purged_only_by_a_consumer_with_the_setting(engine, settings, roles):
-    app = plain_app(engine, settings=settings, roles=roles)
-    app.subscriber("packing", event_type=Paid, inbox=True)(lambda *_: None)
-    fill_inbox(engine, 1)
-
-    with app:
-        pass  # a purge would finish its first batch before the shutdown
-
-    assert len(column(engine, "SELECT message_id FROM inbox_message")) == 2

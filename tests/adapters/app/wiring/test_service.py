@@ -2,9 +2,7 @@
 
 import asyncio
 import datetime as dt
-import inspect
 import logging
-import typing
 import uuid
 
 import pytest
@@ -17,7 +15,6 @@ from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_app import Application, DomainEvent, Job, Router, enqueue
 from pragmatic_ddd_app.catalogue.model import catalogue_of
 from pragmatic_ddd_app.moves import ApplicationMoves
-from pragmatic_ddd_app.service_options import ServiceOptions
 from pragmatic_ddd_pytest import OutboxTester
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_table
 from pragmatic_ddd_sqlalchemy.connections.engine import accept_unprepared_sqlite
@@ -48,10 +45,10 @@ class Write(Job, name="service.write"):
     label: str
 
 
-def writer(name="writer", **options):
+def writer(name="writer"):
     router = Router()
 
-    @router.subscriber(name, **options)
+    @router.subscriber(name)
     def write(job: Write, session: orm.Session) -> None:
         session.add(Note(label=job.label))
 
@@ -68,10 +65,9 @@ def new_service(new_engine):
 
 
 @pytest.fixture
-def old_backlog(new_engine, database):
-    """A job that waits in the group of the plain constructor, whose process has stopped."""
-    app = Application(new_engine(), metadata=sa.MetaData(), routers=[writer()], durable=True)
-    leave_backlog(app, database)
+def old_backlog(new_service, database):
+    """A job that waits in the group that the plain constructor of 1.0.0rc2 has used."""
+    leave_backlog(new_service(group="outbox_message"), database)
 
 
 def leave_backlog(app, database):
@@ -103,17 +99,6 @@ def warnings_in(caplog):
     return [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
 
 
-def test_the_typed_options_are_those_of_the_constructor():
-    parameters = inspect.signature(Application.__init__).parameters.values()
-    optional = {
-        parameter.name: parameter.annotation
-        for parameter in parameters
-        if parameter.default is not parameter.empty
-    }
-
-    assert typing.get_type_hints(ServiceOptions) == optional
-
-
 def test_a_service_starts_quietly_and_leaves_sqlite_alone(new_engine, tmp_path, caplog):
     engine = new_engine(f"sqlite:///{tmp_path}/new.db")
     metadata = sa.MetaData()
@@ -122,7 +107,6 @@ def test_a_service_starts_quietly_and_leaves_sqlite_alone(new_engine, tmp_path, 
     with app:
         assert app.wait_until_idle(PATIENCE)
 
-    assert app.outbox.strict
     assert app._messaging.source == "/shop"
     assert catalogue_of(app).service == "shop"
     assert rows(engine, "PRAGMA journal_mode") == [("delete",)]
@@ -138,7 +122,7 @@ def test_a_service_starts_quietly_and_leaves_sqlite_alone(new_engine, tmp_path, 
         ({"broker": redis_url(), "topic": "orders"}, "shop"),
         ({"broker": redis_url(), "topic": "orders", "group": "sales"}, "sales"),
         ({"broker": redis_url(), "topic": "a", "settings": {"redis.consumer-group": "eu"}}, "eu"),
-        ({"durable": False, "routers": [], "events": [Write]}, "shop"),
+        ({"routers": [], "events": [Write]}, "shop"),
     ],
 )
 def test_the_name_is_only_the_default_group(new_service, options, group):
@@ -200,9 +184,8 @@ def test_the_old_group_can_be_kept(new_service, database, caplog):
 
 
 @pytest.mark.usefixtures("old_backlog")
-@pytest.mark.parametrize("durable", [True, False])
-def test_doctor_reports_the_old_work_as_an_error(new_service, durable):
-    findings = new_service(durable=durable, routers=[], events=[Write]).diagnose()
+def test_doctor_reports_the_old_work_as_an_error(new_service):
+    findings = new_service(routers=[], events=[Write]).diagnose()
 
     errors = [finding.problem for finding in findings if finding.severity is Severity.ERROR]
     assert any("outbox_message" in problem for problem in errors)
@@ -237,10 +220,9 @@ def test_a_group_that_is_served_elsewhere_is_accepted(new_service):
 
 @pytest.mark.service("redis")
 def test_adding_a_broker_needs_no_move(new_service, database, caplog):
-    options = {"routers": [writer(inbox=True)], "settings": {"inbox.namespace": "shop"}}
-    leave_backlog(new_service(**options), database)
+    leave_backlog(new_service(), database)
     caplog.clear()
-    options |= {"broker": redis_url(), "topic": f"service-{uuid.uuid4().hex}"}
+    options = {"broker": redis_url(), "topic": f"service-{uuid.uuid4().hex}"}
 
     with pytest.raises(ConfigurationError, match="--from-group shop"):
         new_service(**options, group="sales").start()

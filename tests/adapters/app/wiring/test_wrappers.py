@@ -192,15 +192,6 @@ def test_the_error_names_the_members_that_a_wrapper_lacks(service, forwarded, mi
         service(create)
 
 
-def test_a_wrapped_in_memory_manager_needs_non_durable_subscribers(service):
-    managers = []
-
-    def create(serializer):
-        managers.append(InMemoryEventManager(serializer))
-        return SigningWrapper(managers[-1])
-
-    with pytest.raises(ConfigurationError, match=r"cannot be wrapped.*durable=False"):
-        service(create)
-    with service(create, durable=False) as app:
-        publish(app, "a")
-        eventually(lambda: managers[-1].published)
+def test_a_wrapped_in_memory_manager_is_rejected(service):
+    with pytest.raises(ConfigurationError, match=r"SigningWrapper does not support.*outbox_tester"):
+        service(lambda serializer: SigningWrapper(InMemoryEventManager(serializer)))

@@ -14,8 +14,13 @@ import sqlalchemy as sa
 from pragmatic_ddd.application.outbox.destination import gate, rule
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_app import Application, Router
+from pragmatic_ddd_local import InMemoryEventManager
+from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
+from pragmatic_ddd_redis import RedisConfig, RedisStreamsEventManager
 from pragmatic_ddd_sqlalchemy.tables import outbox_message
+from tests.adapters.app.runtime.destination.hand_wired import HandWiredProgram
 from tests.support import servers
+from tests.support.brokers.topics import only
 from tests.support.durable.service import HOUR, Step, change, publish, rows
 from tests.support.waiting import eventually
 
@@ -27,12 +32,23 @@ _URLS = {
 }
 
 
-def is_refused(app):
-    return "destination" in app.health().components
+def gate_of(program):
+    if isinstance(program, HandWiredProgram):
+        return program.gate
+    return program._lifecycle.runtime._gate
+
+
+def is_refused(program):
+    if isinstance(program, HandWiredProgram):
+        return program.gate.refusal is not None
+    return "destination" in program.health().components
 
 
 class Deployment:
-    """A program is named like its destination. Its group is the part after the colon."""
+    """A program is named like its destination. Its group is the part after the colon.
+
+    It is an ``Application``, unless it is ``in-process`` or the test passes ``by_hand=True``.
+    """
 
     def __init__(self, database, new_engine):
         self.database = database
@@ -50,11 +66,11 @@ class Deployment:
         def note(event: Step):
             self._handled_by[event.label] = program
 
-        defaults = {"routers": [router], "durable": kind != "in-process"}
+        defaults = {"routers": [router]}
         if kind in _URLS:
             defaults = {"broker": _URLS[kind], "topic": group + self.suffix, "roles": "write,relay"}
         return Application.service(
-            group or "shop",
+            group,
             self.new_engine(url or self.database.url),
             metadata=sa.MetaData(),
             events=[Step],
@@ -64,14 +80,34 @@ class Deployment:
             **defaults | options,
         )
 
-    def start(self, program, settings=(), **options):
+    def hand_wired(self, program, settings=(), *, url=None, event_manager=None, **options):
+        kind, _, topic = program.partition(":")
+        serializer = OrjsonEventSerializer(EventTypeRegistry(Step))
+
+        def note(event):
+            self._handled_by[event.label] = program
+
+        if kind == "redis":
+            config = RedisConfig(url=_URLS[kind])
+            events = RedisStreamsEventManager(config, serializer, only(topic + self.suffix))
+        else:
+            events = (event_manager or InMemoryEventManager)(serializer)
+        if kind == "in-process":
+            events.register_subscriber("note", Step, note)
+        engine = self.new_engine(url or self.database.url)
+        settings = {"outbox.poll-interval": "50ms"} | dict(settings)
+        return HandWiredProgram(engine, serializer, events, settings, **options)
+
+    def start(self, program, settings=(), *, by_hand=False, **options):
+        if by_hand or program == "in-process":
+            return self.running.enter_context(self.hand_wired(program, settings, **options))
         app = self.app(program, settings, **options)
         if program.startswith(("kafka", "rocketmq")):
             app.create_topics(queues=1)
         return self.running.enter_context(app)
 
     def try_start(self, program, settings=(), **options):
-        """Return the running application, or ``None`` if it was refused."""
+        """Return the running program, or ``None`` if it was refused."""
         try:
             return self.start(program, settings, **options)
         except ConfigurationError as error:
@@ -94,7 +130,7 @@ class Deployment:
         settings = {"outbox.previous-destination": self.record()["present"]}
         clock = types.SimpleNamespace(monotonic=time.monotonic, sleep=hand_over)
         # The lock keeps the old process from noticing the move before it has sent.
-        with pytest.MonkeyPatch.context() as patch, old_app._lifecycle.runtime._gate._lock:
+        with pytest.MonkeyPatch.context() as patch, gate_of(old_app)._lock:
             patch.setattr(rule, "HANDOVER_SECONDS", HOUR.total_seconds())
             patch.setattr(gate, "time", clock)
             self.start(new, settings).shutdown()
@@ -119,7 +155,7 @@ class Deployment:
     def add_waiting_row(self, *, is_due=True):
         """Store an old event. One that is not due also waits while a relay is running."""
         label = chr(ord("a") + next(self._numbers))
-        writer = self.app("in-process", roles=[])
+        writer = self.hand_wired("in-process", is_eager=False)
         now = dt.datetime.now(dt.UTC)
         with writer.engine.begin() as connection:
             event = Step(aggregate_id=label, label=label)

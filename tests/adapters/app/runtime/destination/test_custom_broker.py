@@ -2,7 +2,6 @@
 
 import pytest
 
-from pragmatic_ddd.application.outbox.destination import rule
 from pragmatic_ddd_local import InMemoryEventManager
 from tests.adapters.app.runtime.destination.deployment import is_refused
 from tests.support.custom_broker import CustomBroker, custom_broker, topics_with
@@ -155,16 +154,6 @@ def test_a_first_broker_starts_while_the_release_without_one_runs(deployment, ca
     assert warning_codes(caplog) == []
 
 
-def test_an_earlier_broker_stays_in_the_record_for_processes_of_rc1(deployment, monkeypatch):
-    monkeypatch.setattr(rule, "PROVISIONAL_SECONDS", 0)
-    serve(deployment, settings={"outbox.destination": "production"}).shutdown()
-
-    serve(deployment)
-
-    admitted_at = deployment.record()["admitted_at"]
-    assert admitted_at["production"] < admitted_at[CUSTOM]
-
-
 def test_a_confirmed_removal_of_the_broker_stops_its_senders(deployment):
     old = serve(deployment)
 
@@ -195,12 +184,12 @@ def test_an_in_process_double_does_not_keep_out_a_process_without_a_broker(deplo
     assert warning_codes(caplog) == []
 
 
-def test_it_starts_without_the_durable_tables(deployment, caplog):
+def test_a_hand_wired_one_starts_without_the_durable_tables(deployment, caplog):
     deployment.execute("DROP TABLE durable_timer")
     deployment.serve("in-process").shutdown()
     label = deployment.add_waiting_row()
 
-    deployment.start("in-process", **options_for(custom_broker("orders")))
+    deployment.start("custom:shop", by_hand=True, event_manager=custom_broker("orders"))
 
     assert receipt(deployment, label) == "custom:orders"
     assert warning_codes(caplog) == []

@@ -21,7 +21,7 @@ def serve_without_broker(request, deployment):
     if request.param == "no timers table":
         deployment.execute("DROP TABLE durable_timer")
         program = "in-process"
-    deployment.serve("redis:shop", name | topics, durable=False).shutdown()
+    deployment.serve("redis:shop", name | topics, by_hand=program == "in-process").shutdown()
     return lambda settings: deployment.serve(program, name | settings).shutdown()
 
 

@@ -16,7 +16,7 @@ from pragmatic_ddd_pytest import OutboxTester
 from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS
 from pragmatic_ddd_sqlalchemy.store.receipts import read_sends
 from pragmatic_ddd_sqlalchemy.tables import outbox_message
-from tests.adapters.app.runtime.destination.deployment import is_refused
+from tests.adapters.app.runtime.destination.deployment import gate_of, is_refused
 from tests.support.databases import user_with
 from tests.support.durable.service import Step, on_postgresql, rows
 from tests.support.waiting import eventually
@@ -29,23 +29,23 @@ def hand_wired_relay(deployment, manager_class=InMemoryEventManager):
     events = manager_class(OrjsonEventSerializer(EventTypeRegistry(Step)))
     events.register_subscriber("note", Step, lambda _: None)
     deployment.running.enter_context(events)
-    return OutboxRelay(store=deployment.app("in-process").store, publisher=events)
+    return OutboxRelay(store=deployment.hand_wired("in-process").store, publisher=events)
 
 
 def test_the_earlier_destination_displaces_a_stray_until_it_stops(deployment, caplog):
     deployment.serve("group:shop").shutdown()
-    stray = deployment.serve("in-process")
+    stray = deployment.serve("group:billing")
 
     production = deployment.start("group:shop")
 
     eventually(lambda: is_refused(stray))
     assert (stray.health().is_live, stray.health().is_ready) == (True, False)
     assert "sends to group:shop" in stray.health().components["relay"].detail
-    deployment.send_eagerly(stray, "in-process")
+    deployment.send_eagerly(stray, "group:billing")
     assert deployment.arrival(deployment.add_waiting_row()) == "group:shop"
     assert "takes them back for group:shop" in caplog.text
     production.shutdown()
-    assert deployment.arrival(deployment.add_waiting_row()) == "in-process"
+    assert deployment.arrival(deployment.add_waiting_row()) == "group:billing"
     assert caplog.text.count("this process relays nothing") == 1
 
 
@@ -102,7 +102,10 @@ def test_a_refused_relay_does_not_report_that_it_drops_events(deployment, caplog
     deployment.add_waiting_row()
     events = InMemoryEventManager(OrjsonEventSerializer(EventTypeRegistry(Step)))
 
-    with events, OutboxRelay(store=deployment.app("in-process").store, publisher=events) as relay:
+    with (
+        events,
+        OutboxRelay(store=deployment.hand_wired("in-process").store, publisher=events) as relay,
+    ):
         eventually(lambda: "rows are waiting" in relay.check_health().detail)
 
     assert "no-subscribers" not in warning_codes(caplog)
@@ -146,18 +149,23 @@ def test_either_the_record_or_the_receipts_protect_waiting_rows(deployment, stat
 
 
 @with_redis
-@pytest.mark.parametrize("durable", [True, False])
-def test_a_stopped_service_switches_quietly(deployment, caplog, durable):
-    if not durable:
-        deployment.execute("DROP TABLE durable_timer")
-    local = "group:shop" if durable else "in-process"
-
-    for program in (local, "redis:shop", "redis:billing", "redis:shop"):
-        deployment.serve(program, durable=durable).shutdown()
-    switched = deployment.serve("redis:other", durable=durable, roles="write")
+def test_a_stopped_service_switches_quietly(deployment, caplog):
+    for program in ("group:shop", "redis:shop", "redis:billing", "redis:shop"):
+        deployment.serve(program).shutdown()
+    switched = deployment.serve("redis:other", roles="write")
     results = switched.run_checks(skip=set(CHECKS) - {"destination"})
 
     assert [finding for result in results for finding in result.findings] == []
+    assert [record.message for record in caplog.records if record.levelno >= logging.WARNING] == []
+
+
+@with_redis
+def test_without_the_table_a_stopped_program_switches_quietly(deployment, caplog):
+    deployment.execute("DROP TABLE durable_timer")
+
+    for program in ("in-process", "redis:shop", "redis:billing", "redis:shop", "redis:other"):
+        deployment.serve(program, by_hand=True).shutdown()
+
     assert [record.message for record in caplog.records if record.levelno >= logging.WARNING] == []
 
 
@@ -174,13 +182,13 @@ def test_a_topic_that_was_never_used_can_be_corrected(deployment):
 @with_redis
 def test_without_the_table_a_newcomer_gives_way_to_later_receipts(deployment):
     deployment.execute("DROP TABLE durable_timer")
-    web = deployment.serve("redis:shop", durable=False, roles="write")
-    stray = deployment.start("redis:typo", durable=False)
+    web = deployment.serve("redis:shop", by_hand=True, has_relay=False)
+    stray = deployment.start("redis:typo", by_hand=True)
 
     deployment.send_eagerly(web, "redis:shop")
 
     eventually(lambda: is_refused(stray))
-    assert web.health().is_ready
+    assert not is_refused(web)
 
 
 @pytest.mark.parametrize(
@@ -251,7 +259,7 @@ def test_a_sender_that_may_not_write_the_record_sends(deployment, database, read
 
     with user_with(database, "ALL ON outbox_message") as url:
         deployment.execute(f"GRANT SELECT ON {readable} TO {sa.make_url(url).username}")
-        with deployment.app("in-process", url=url) as app:
+        with deployment.hand_wired("in-process", url=url) as app:
             assert deployment.arrival(label) == "in-process"
         app.engine.dispose()
 
@@ -268,23 +276,23 @@ def test_an_outbox_in_another_schema_does_not_share_the_record(deployment, datab
     url = database.url.update_query_dict({"options": f"-csearch_path={own},{shared}"})
     outbox_message.create(deployment.new_engine(url))
 
-    assert deployment.start("in-process", url=url).is_running
+    assert deployment.try_start("in-process", url=url) is not None
 
 
-def test_a_program_without_durable_subscribers_does_not_need_the_table(deployment):
-    app = deployment.serve("in-process")
-    app.shutdown()
+def test_a_hand_wired_program_does_not_need_the_table(deployment):
+    deployment.serve("in-process").shutdown()
     deployment.execute("DROP TABLE durable_timer")
     deployment.execute("CREATE TABLE durable_timer (unrelated INTEGER)")
 
-    with app:
-        assert deployment.arrival(deployment.commit(app)) == "in-process"
+    program = deployment.start("in-process")
+
+    assert deployment.arrival(deployment.commit(program)) == "in-process"
 
 
 def test_a_sender_keeps_checking_after_the_table_was_missing(deployment):
     app = deployment.serve("in-process")
     deployment.execute("ALTER TABLE durable_timer RENAME TO migrating")
-    app._lifecycle.runtime._gate._renew()
+    gate_of(app)._renew()
     deployment.execute("ALTER TABLE migrating RENAME TO durable_timer")
 
     deployment.start("group:shop", {"outbox.previous-destination": "in-process"})

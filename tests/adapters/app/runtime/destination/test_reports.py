@@ -51,11 +51,11 @@ def test_the_check_fails_only_for_an_application_that_would_be_refused(deploymen
     production = deployment.serve("group:shop")
 
     assert listed(production) == (0, None)
-    code, problem = listed(deployment.app("in-process"))
+    code, problem = listed(deployment.app("group:billing"))
     assert code == 1
     assert "sends to group:shop" in problem
     production.shutdown()
-    code, problem = listed(deployment.app("in-process"))
+    code, problem = listed(deployment.app("group:billing"))
     assert code == 0
     assert "If you intend that change" in problem
 
@@ -93,7 +93,7 @@ def test_the_old_release_is_told_of_a_completed_move(deployment, listed):
 def test_an_idle_outbox_with_another_destination_gets_no_advice_about_relays(deployment, call):
     deployment.serve("group:shop").shutdown()
     deployment.add_waiting_row()
-    app = deployment.app("in-process")
+    app = deployment.app("group:billing")
     outbox = app.store.table
     long_ago = app.operations.database_time() - 48 * HOUR
     change(deployment.database, outbox, outbox.c.status == "SENT", sent_at=long_ago)
@@ -108,15 +108,15 @@ def test_an_idle_outbox_with_another_destination_gets_no_advice_about_relays(dep
 def test_one_run_moves_the_outbox_of_a_restored_copy(deployment, call, caplog):
     deployment.serve("group:shop").shutdown()
     label = deployment.add_waiting_row()
-    assert deployment.try_start("in-process") is None
+    assert deployment.try_start("group:billing") is None
 
-    once = deployment.app("in-process", {"outbox.previous-destination": "group:shop"})
+    once = deployment.app("group:billing", {"outbox.previous-destination": "group:shop"})
     assert call("run --once", once).code == 0
 
-    assert deployment.arrival(label) == "in-process"
+    assert deployment.arrival(label) == "group:billing"
     later = deployment.add_waiting_row()
-    deployment.start("in-process")
-    assert deployment.arrival(later) == "in-process"
+    deployment.start("group:billing")
+    assert deployment.arrival(later) == "group:billing"
     assert "destination-moved" not in warning_codes(caplog)
 
 
@@ -140,14 +140,19 @@ def test_doctor_reports_sends_without_the_broker(deployment, choice, stray):
 def test_doctor_reports_a_stray_between_two_runs_after_a_confirmed_move(deployment, has_table):
     if not has_table:
         deployment.execute("DROP TABLE durable_timer")
-    deployment.serve("redis:old", durable=False).shutdown()
+    deployment.serve("redis:old", by_hand=True).shutdown()
     confirmed = {"outbox.previous-destination": f"redis:old{deployment.suffix}"}
-    deployment.serve("redis:shop", confirmed, durable=False).shutdown()
+    deployment.serve("redis:shop", confirmed, by_hand=True).shutdown()
     deployment.serve("in-process").shutdown()
+    deployment.serve("redis:shop", by_hand=True)
 
-    [problem] = findings(deployment.serve("redis:shop", durable=False))
+    problem, *others = findings(deployment.app("redis:shop"))
 
     assert problem.startswith("a process without a broker has sent 1 event")
+    # Only the record shows that the move was confirmed.
+    assert [f"topic old{deployment.suffix}" in other for other in others] == (
+        [] if has_table else [True]
+    )
 
 
 @with_redis

@@ -46,13 +46,14 @@ def copy_row(deployment, label, count):
 
 @pytest.fixture(params=["with the table", "without the table"])
 def is_admitted(request, deployment):
-    if request.param == "without the table":
+    by_hand = request.param == "without the table"  # an Application needs it
+    if by_hand:
         # Later tests share a server's database.
         deployment.execute("ALTER TABLE durable_timer RENAME TO hidden")
         deployment.running.callback(
             deployment.execute, "ALTER TABLE hidden RENAME TO durable_timer"
         )
-    return lambda program: deployment.try_start(program, durable=False) is not None
+    return lambda program: deployment.try_start(program, by_hand=by_hand) is not None
 
 
 @on_every_database
@@ -90,14 +91,14 @@ def test_a_real_stray_is_refused_at_each_start(deployment, is_admitted):
             eventually(lambda: deployment.row(label).status == "SENT")
 
     labels = iter("WXYZ")
-    deployment.serve("redis:shop", durable=False).shutdown()
+    deployment.serve("redis:shop", by_hand=True).shutdown()
 
     # Production sends the first row in between, so the stray's receipts precede the second.
     for _ in range(2):
-        waiting = deployment.commit(deployment.app("redis:shop", roles=[], durable=False))
+        waiting = deployment.commit(deployment.hand_wired("redis:shop", is_eager=False))
         run_stray()
         run_stray()
-        with deployment.app("redis:shop", durable=False):
+        with deployment.hand_wired("redis:shop"):
             assert deployment.arrival(waiting) == "redis:shop"
 
 
@@ -108,7 +109,7 @@ def test_a_service_restarts_after_removing_its_topic_for_one_event(deployment):
     add_row(deployment, 10)
     deployment.execute("DROP TABLE durable_timer")
 
-    assert deployment.try_start("redis:shop", durable=False) is not None
+    assert deployment.try_start("redis:shop", by_hand=True) is not None
 
 
 @on_every_database
