@@ -9,6 +9,8 @@ import pytest
 from pragmatic_ddd import DomainEvent
 from pragmatic_ddd.application.events.formats import checked_formats, decode_foreign
 from pragmatic_ddd.errors import ClaimLostError, OutboxStoreError
+from pragmatic_ddd.ports.consumer import Addressee
+from pragmatic_ddd.ports.message_headers import REDRIVEN
 from pragmatic_ddd_app import ForeignMessage
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_sqlalchemy.deliveries.changes import DeliveryChanges
@@ -221,6 +223,21 @@ def test_without_a_broker_a_resent_event_does_not_follow_a_later_one(
 
     assert handled == ["later", "in order"]
     assert "withheld from subscriber 'index'" in caplog.text
+
+
+@on_every_database
+@pytest.mark.parametrize(("headers", "expected"), [({}, "a2"), ({REDRIVEN: "true"}, "a2 a1")])
+def test_a_redriven_dead_letter_is_not_withheld(new_store, engine, headers, expected):
+    store = new_store(engine)
+    store.register([MAIL])
+    # A hand-wired consumer has left a delayed copy for one subscriber, and a dead letter for all.
+    delayed_copy = attrs.evolve(events("a1")[0], addressee=Addressee(subscriber="mail"))
+    store.store([delayed_copy, *events("a2")])
+
+    store.store(events("a1", headers=headers))
+
+    assert labels(claim(store)) == expected
+    assert labels(claim(store, "mail")) == "a1 a2"
 
 
 @on_every_database
