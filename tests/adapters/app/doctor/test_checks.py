@@ -203,7 +203,7 @@ def test_a_missing_outbox_skips_the_checks_that_read_it(new_app, shared):
         assert results[check].status == "skipped"
 
 
-def test_missing_tables_and_indexes_are_found(new_app, shared):
+def test_missing_tables_and_indexes_are_found(new_app, shared, request):
     metadata = sa.MetaData()
     table = outbox_table(metadata, "other")
     archive = outbox_archive_table(metadata, "other_archive")
@@ -211,6 +211,7 @@ def test_missing_tables_and_indexes_are_found(new_app, shared):
     app = with_subscriber(new_app(metadata=metadata, store=own_store))
     table.create(shared)
     archive.create(shared)
+    request.addfinalizer(lambda: archive.drop(shared))  # doctor would examine it in later tests
     id_segment_table(metadata)
     on = " ON {}" if shared.name in ("mysql", "mariadb") else ""
     execute(shared, "DROP INDEX other_due" + on.format("other"))

@@ -16,6 +16,7 @@ from pragmatic_ddd.application.durable.calls import current_call
 from pragmatic_ddd.application.outbox.relay import heartbeat, loop
 from pragmatic_ddd.application.outbox.sending.timeouts import watchdog
 from pragmatic_ddd.errors import OutboxStoreError
+from pragmatic_ddd.testing.messages import a_message, delivered
 from pragmatic_ddd_app.runtime.timer_loop import TimerLoop
 from pragmatic_ddd_sqlalchemy.connections import store_pool
 from pragmatic_ddd_sqlalchemy.connections.timeouts import Checkout
@@ -237,14 +238,16 @@ def test_readiness_names_the_database_in_a_service_without_a_broker(new_engine, 
 
 def test_a_wait_for_sqlites_write_lock_is_not_a_stall(database, new_engine, caplog):
     app = an_app(new_engine(connect_args={"timeout": 300}), {"outbox.store-timeout": "50ms"})
+    app.store.store([a_message("m1")])
+    claimed = app.store.claim_pending(batch_size=1, lease=HOUR)
     with app:
         # An idle relay only reads, so this write stands for one that records its results.
         store = app._lifecycle.wiring.limited_store()
-        writer = threading.Thread(target=store.update_inbox, args=[lambda _: None])
+        writer = threading.Thread(target=store.mark_sent, args=[delivered(*claimed)])
         with database.begin() as long_transaction:
             long_transaction.execute(sa.insert(Note).values(label="holds the lock"))
             writer.start()
-            eventually(lambda: caplog.text.count("did not complete update_inbox") > 5)
+            eventually(lambda: caplog.text.count("did not complete mark_sent") > 5)
             health = app.health()
         writer.join()
 
