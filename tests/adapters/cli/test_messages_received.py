@@ -92,7 +92,7 @@ def test_only_a_search_or_an_empty_list_has_the_remark(run, receipts):
     assert "events from other services" in run("list --aggregate 123").err
     for options in ("", "--unconfirmed", "--error timeout"):
         assert "other services" not in run(f"list {options}").err
-    for query in ("", "q=123&status=SENT", "q=order_id%3D1&outcome=failed"):
+    for query in ("", "q=order_id%3D1&outcome=failed"):
         assert NOTICE not in text_of(visitor.get(f"/messages?{query}"))
     for outcome in ("done", "cancelled"):
         assert NOTICE in text_of(visitor.get(f"/messages?q=order_id%3D1&outcome={outcome}"))

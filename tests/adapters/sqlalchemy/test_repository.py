@@ -57,9 +57,10 @@ def test_events_are_stored_with_the_version_that_was_written_last(any_shop: Shop
     assert any_shop.places() == [("order.placed", "o1", 2, 0), ("order.paid", "o1", 2, 1)]
 
 
-def test_without_an_outbox_an_aggregate_is_stored_and_its_events_stay_on_it(shop: Shop) -> None:
+def test_a_session_that_handles_its_own_events_leaves_them_on_the_aggregate(shop: Shop) -> None:
     order = Order.place("o1")
-    with Session(shop.engine, expire_on_commit=False) as session:
+    info = {"pragmatic_ddd.handles_events": True}
+    with Session(shop.engine, expire_on_commit=False, info=info) as session:
         Orders(Order, session).save(order)
         session.commit()
 

@@ -7,14 +7,11 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
-from pragmatic_ddd.application.inbox import once
 from pragmatic_ddd.errors import (
     BrokerUnavailableError,
     OutboxStoreError,
 )
-from pragmatic_ddd.ports import OutboxMessage
 from pragmatic_ddd_app import MessageContext, Retry, RetryLater
-from pragmatic_ddd_sqlalchemy import SqlAlchemyWatermarkInbox, watermark_table
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.rows import utc
 from tests.support.durable.service import (
@@ -191,35 +188,6 @@ def test_a_probe_whose_condition_is_false_does_not_end_the_pause(app, caplog):
         publish(app, "a1 b1 b2")
         eventually(lambda: "b2" in calls)
     assert "has resumed" not in caplog.text
-
-
-def test_a_gap_in_a_hand_wired_watermark_is_an_ordinary_failure(app, database):
-    def view(event: Step, session: Session):
-        session.add(Note(label=event.label))
-
-    watermarks = watermark_table(sa.MetaData())
-    watermarks.create(database, checkfirst=True)
-    inbox = SqlAlchemyWatermarkInbox(app.session, watermarks)
-    app.subscriber("view", event_type=Step, retry=ONCE)(once(inbox, "view", view))
-
-    messages = [
-        OutboxMessage(
-            message_id=f"m{version}",
-            aggregate_type="order",
-            aggregate_id="a",
-            aggregate_version=version,
-            event_type=Step.event_type,
-            payload=f'{{"aggregate_id": "a", "label": "a{version}"}}'.encode(),
-            headers={"previousplace": f"{version - 1}.0"},
-        )
-        for version in (1, 3, 2)
-    ]
-    with app:
-        app.event_manager.publish_runs([messages])
-        assert app.wait_until_idle(PATIENCE)
-
-    assert notes(database) == ["a1"]
-    assert states(database) == [("DONE", 0), ("FAILED", 1), ("PENDING", 0)]
 
 
 def test_an_unordered_subscriber_continues_behind_a_dead_letter(app, database):

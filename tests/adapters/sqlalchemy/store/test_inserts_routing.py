@@ -324,13 +324,14 @@ def test_the_eager_publisher_of_another_tenant_is_rejected(engine):
     eager.shutdown()
 
 
-def test_a_plain_session_is_reported_however_the_local_host_is_spelled(engine, caplog):
+def test_a_plain_session_is_rejected_however_the_local_host_is_spelled(engine):
     wire(engine)
     host = "localhost" if engine.url.host == "127.0.0.1" else "127.0.0.1"
 
-    commit_order(orm.Session(sa.create_engine(engine.url.set(host=host), poolclass=sa.NullPool)))
+    other_engine = sa.create_engine(engine.url.set(host=host), poolclass=sa.NullPool)
 
-    assert "does not store the events of tenants.order '1'" in caplog.text
+    with pytest.raises(UnitOfWorkError, match=r"would not store the events of tenants\.order '1'"):
+        commit_order(orm.Session(other_engine))
 
 
 def test_an_inbox_does_not_mark_an_event_whose_handler_is_async(engine):

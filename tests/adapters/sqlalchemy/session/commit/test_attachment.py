@@ -52,7 +52,8 @@ def test_a_session_subclass_stores_events_and_its_base_class_does_not(shop):
     shop.outbox.attach(Own)
 
     place(Own(shop.engine), "o1")
-    place(Session(shop.engine), "o2")
+    with pytest.raises(UnitOfWorkError, match="the session has no outbox attached"):
+        place(Session(shop.engine), "o2")
 
     assert [place[:2] for place in shop.places()] == [("order.placed", "o1")]
 

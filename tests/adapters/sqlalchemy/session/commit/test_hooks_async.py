@@ -150,7 +150,10 @@ def test_a_sync_sessionmaker_behind_async_sessions_is_hooked(shop: Shop) -> None
 
 def test_other_async_sessions_are_not_affected(shop: Shop) -> None:
     async def story(sessions: AsyncSessions) -> None:
-        async with async_sessionmaker(sessions.kw["bind"]).begin() as session:
+        others = async_sessionmaker(
+            sessions.kw["bind"], info={"pragmatic_ddd.handles_events": True}
+        )
+        async with others.begin() as session:
             session.add(Order.place("o1"))
 
     run(shop, story)

@@ -305,7 +305,7 @@ def test_an_aggregate_may_move_to_another_session_with_its_events(shop: Shop) ->
 
 def test_sessions_of_another_sessionmaker_are_not_affected(shop: Shop) -> None:
     order = Order.place("o1")
-    with sessionmaker(shop.engine).begin() as session:
+    with sessionmaker(shop.engine, info={"pragmatic_ddd.handles_events": True}).begin() as session:
         session.add(order)
 
     assert shop.rows() == []
