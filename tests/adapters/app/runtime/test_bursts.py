@@ -263,9 +263,16 @@ def fail_every_round(relay, monkeypatch, _may_continue):
 
 
 def hang(relay, monkeypatch, may_continue):
+    is_hanging = threading.Event()
+
+    def wait(*_arguments):
+        is_hanging.set()
+        may_continue.wait()
+
     monkeypatch.setattr(relay_progress, "_MAX_BUSY_SECONDS", 0.0)
-    monkeypatch.setattr(OutboxRelay, "_maintain", lambda *_: may_continue.wait())
+    monkeypatch.setattr(OutboxRelay, "_maintain", wait)
     relay.wake()
+    eventually(is_hanging.is_set)  # until then, its round could still take the next commit
 
 
 def stop(relay, _monkeypatch, _may_continue):
