@@ -5,3 +5,4 @@ An environment variable would also reach a worker that a test starts on purpose.
 """
 
 takes_no_roles = False
+allows_no_outbox = False
