@@ -14,7 +14,6 @@ import sqlalchemy as sa
 from sqlalchemy.dialects import postgresql
 
 from pragmatic_ddd.application.inputs.arguments import safe_repr
-from pragmatic_ddd.domain.constructor_check import is_read_here
 from pragmatic_ddd.domain.invariants import check_declarations
 from pragmatic_ddd.ports.serialization import ValueCodec
 from pragmatic_ddd_sqlalchemy.backends.selection import columns_of
@@ -102,13 +101,10 @@ class ValueObjectType(sa.types.TypeDecorator[T]):
         return "json_document()"
 
     def _to_json(self, value: T, dialect: sa.Dialect) -> object:
-        token = is_read_here.set(True)
         try:
             written = self.codec.to_json(value)
         except ValueError as error:
             raise self._invalid(str(error)) from error
-        finally:
-            is_read_here.reset(token)
         problem = next(_problems(written, in_jsonb=columns_of(dialect).has_jsonb), None)
         if problem is not None:
             raise self._invalid(problem)
