@@ -60,6 +60,7 @@ class PendingState:
         is_untracked: Whether no session or unit of work has seen it since it last collected.
         is_accounted_for: Whether it was ever handed over for storing, or cleared on purpose.
         around_hook: If set, it is called instead of the data-sync hook, and must call that.
+        raised_by_load: The first event that the constructor has raised despite a stored version.
     """
 
     events: TriggeredEvents
@@ -69,6 +70,7 @@ class PendingState:
     is_untracked: bool = False
     is_accounted_for: bool = False
     around_hook: Callable[[Callable[[], None]], None] | None = None
+    raised_by_load: PendingItem | None = None
 
     def __getstate__(self) -> dict[str, object]:
         return attrs.asdict(self, recurse=False)

@@ -21,6 +21,8 @@ from pragmatic_ddd_sqlalchemy.connections.rollbacks import watch_errors
 from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
 from pragmatic_ddd_sqlalchemy.instrumentation.methods import use_subclass, wrap_method
 from pragmatic_ddd_sqlalchemy.session.commit import hooks
+from pragmatic_ddd_sqlalchemy.session.commit.bulk_statements import guard_invariants
+from pragmatic_ddd_sqlalchemy.session.consistency.refused_flushes import watch_refused_flushes
 from pragmatic_ddd_sqlalchemy.session.lost_events.failures import watch_async_sessions
 from pragmatic_ddd_sqlalchemy.session.lost_events.watcher import HANDLES_EVENTS
 from pragmatic_ddd_sqlalchemy.session.tracking.session import OutboxSession
@@ -68,8 +70,8 @@ class _EngineFirst:
         return self.fallback
 
 
-def attach_to(target: Any, attachment: Attachment) -> sa.Engine | None:  # noqa: ANN401
-    """Attach an outbox in place of any earlier one, and return the target's engine if it has one.
+def attach_to(target: Any, attachment: Attachment) -> None:  # noqa: ANN401
+    """Attach an outbox in place of any earlier one.
 
     Async classes are recognized by their attributes, because importing them requires greenlet.
 
@@ -77,17 +79,19 @@ def attach_to(target: Any, attachment: Attachment) -> sa.Engine | None:  # noqa:
         TypeError: The target creates no sessions, or is a class that all sessions share.
     """
     watch_async_sessions()
+    watch_refused_flushes()
+    guard_invariants(_has_outbox)
     engine = getattr(target, "sync_engine", target)
     if isinstance(engine, sa.Engine):
         _attach_to_future_sessions(outbox_holder(engine), attachment)
-        return engine
+        return
     if isinstance(target, type) and not _is_sqlalchemys(target):
         if issubclass(target, Session):
             _attach_to_future_sessions(target, attachment)
-            return None
+            return
         if hasattr(target, "sync_session_class"):
             _attach_to_future_sessions(_own_sync_class(target), attachment)
-            return None
+            return
     factory = getattr(target, "session_factory", target)  # of a scoped session
     if hasattr(getattr(factory, "class_", None), "sync_session_class"):
         inner = factory.kw.get("sync_session_class") or factory.class_.sync_session_class
@@ -104,15 +108,16 @@ def attach_to(target: Any, attachment: Attachment) -> sa.Engine | None:  # noqa:
         )
     for other in (factory.kw.get("binds") or {}).values():
         watch_errors(other.dialect)  # adding its listener at the first use could fail other threads
-    bind = factory.kw.get("bind")
-    engine = getattr(bind, "sync_engine", bind)
-    return engine if isinstance(engine, sa.Engine) else None
 
 
 def adopt_idle(session: Session) -> bool:
     """Adopt a session before its first transaction; return whether this gave it an outbox."""
     is_idle = not isinstance(session, OutboxSession) and not session.in_transaction()
     return is_idle and _adopt(session)
+
+
+def _has_outbox(session: Session) -> bool:
+    return isinstance(session, OutboxSession) or adopt_idle(session)
 
 
 def hold_outbox_elsewhere(engine: sa.Engine) -> object:

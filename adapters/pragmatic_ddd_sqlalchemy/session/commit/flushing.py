@@ -6,11 +6,14 @@ from sqlalchemy.orm import Session
 
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.session.consistency.invariants import prepare_check
+from pragmatic_ddd_sqlalchemy.session.consistency.refused_flushes import flush_for_check
 from pragmatic_ddd_sqlalchemy.session.consistency.root_changes import RootChanges
 from pragmatic_ddd_sqlalchemy.session.consistency.root_locks import (
     load_changed_roots,
     touch_changed_roots,
 )
+from pragmatic_ddd_sqlalchemy.session.consistency.row_locks import lock_rows
+from pragmatic_ddd_sqlalchemy.session.consistency.unchecked_roots import advance_unchecked_roots
 from pragmatic_ddd_sqlalchemy.session.consistency.versioning import touch, version_key
 from pragmatic_ddd_sqlalchemy.session.state.aliases import State
 from pragmatic_ddd_sqlalchemy.session.state.phase import CommitPhase
@@ -49,7 +52,10 @@ def flush_until_stable(
         touch_changed_roots(session, stack)
         stack.phase = CommitPhase.FLUSHING
         try:
-            session.flush()
+            if session.outbox_work.has_invariants:
+                flush_for_check(session, stack)
+            else:
+                session.flush()
         finally:
             stack.phase = CommitPhase.OPEN
         ownership = session.outbox_work.ownership
@@ -64,6 +70,10 @@ def flush_until_stable(
         is_stable = not (has_moved or any(built) or changes.to_write)
         is_flushed = is_stable and (rounds or not (stack.unwritten or session.dirty))
         if is_flushed and (not changes.to_check or prepare_check(session, stack, resynced)):
+            # The UPDATE of a subclass may have locked only the row in its own table.
+            if subclassed := [state for state, _ in with_events if state.mapper.inherits]:
+                lock_rows(session, stack, filter(_needs_lock, subclassed))
+            advance_unchecked_roots(session, stack)
             return with_events
     raise UnitOfWorkError(
         "deferred events or flush listeners are still raising new events after "
@@ -71,8 +81,14 @@ def flush_until_stable(
     )
 
 
+def _needs_lock(state: State) -> bool:
+    return state.persistent and version_key(state.mapper) is None
+
+
 def touch_unwritten(session: Session, stack: FrameStack) -> None:
     """Force a write of every aggregate that has events and has not been written yet.
+
+    An aggregate without a version is locked instead.
 
     Aggregates with a changed column are left to the flush. If a listener reverts that change, the
     aggregate stays unwritten and is touched before the next flush.
@@ -86,8 +102,14 @@ def touch_unwritten(session: Session, stack: FrameStack) -> None:
     if not unchanged:
         return
     deleted = session.deleted
+    unversioned = []
     with session.no_autoflush:  # this runs inside a flush and may load a version
         for state, tracked in unchanged:
-            is_kept = state.persistent and tracked.aggregate not in deleted
-            if is_kept and version_key(state.mapper) is not None:
+            if not state.persistent or tracked.aggregate in deleted:
+                continue
+            if version_key(state.mapper) is None:
+                unversioned.append(state)
+            else:
                 touch(tracked.aggregate)
+    if unversioned:
+        lock_rows(session, stack, unversioned)

@@ -22,19 +22,21 @@ from pragmatic_ddd.domain.constructors import copy_of_default
 from pragmatic_ddd.domain.invariants import check_invariants, has_invariants
 from pragmatic_ddd.errors import BrokenRuleAggregateError
 from pragmatic_ddd_sqlalchemy.session.consistency.data_sync import sync_before_write
+from pragmatic_ddd_sqlalchemy.session.consistency.refused_flushes import flush_for_check
 from pragmatic_ddd_sqlalchemy.session.consistency.rereading import reread_children
 from pragmatic_ddd_sqlalchemy.session.consistency.root_changes import RootChanges
 from pragmatic_ddd_sqlalchemy.session.consistency.root_locks import (
     load_changed_roots,
     note_changed_roots,
-    touch_for_children,
 )
+from pragmatic_ddd_sqlalchemy.session.consistency.versioning import touch
 from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack
 from pragmatic_ddd_sqlalchemy.session.structure.children import (
     ChangedRoots,
     has_changed_column,
     loaded_parts,
 )
+from pragmatic_ddd_sqlalchemy.session.structure.hidden_rows import get_even_if_hidden
 from pragmatic_ddd_sqlalchemy.session.tracking.aggregates import has_hook
 from pragmatic_ddd_sqlalchemy.session.tracking.session import OutboxSession
 
@@ -60,7 +62,7 @@ def prepare_check(session: Session, stack: FrameStack, resynced: set[object]) ->
         stale = reread_children(session, stack, roots)
         to_sync = [state for state in stale if has_hook(roots[state]) and state not in resynced]
         for state in to_sync:
-            touch_for_children(stack, roots[state])
+            touch(roots[state])
     resynced.update(to_sync)
     return not to_sync
 
@@ -85,7 +87,7 @@ def check_savepoint(session: OutboxSession, stack: FrameStack) -> None:
     resynced: set[object] = set()
     is_ready = not (work.has_invariants or work.has_lists)
     while not is_ready:
-        session.flush()
+        flush_for_check(session, stack)
         if work.ownership is not None and work.ownership.decide():
             continue
         if work.has_invariants:
@@ -172,7 +174,7 @@ def _touch_unwritten(session: Session, stack: FrameStack) -> bool:
     ]
     with session.no_autoflush:  # this may load a version
         for root in unwritten:
-            touch_for_children(stack, root)
+            touch(root)
     return bool(unwritten)
 
 
@@ -183,7 +185,7 @@ def _reload_expunged(session: Session, stack: FrameStack) -> None:
         if state.session is session or state.was_deleted or state.key is None:
             continue
         del to_check[state]
-        root = session.get(state.class_, state.identity, identity_token=state.identity_token)
+        root = get_even_if_hidden(session, state.class_, state.identity or (), state.identity_token)
         if root is None:
             continue
         reloaded = instance_state(root)

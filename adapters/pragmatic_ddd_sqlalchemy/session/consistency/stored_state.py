@@ -28,6 +28,7 @@ from pragmatic_ddd_sqlalchemy.session.structure.children import (
     holds_children,
     is_content,
 )
+from pragmatic_ddd_sqlalchemy.session.structure.hidden_rows import get_even_if_hidden
 from pragmatic_ddd_sqlalchemy.session.tracking.session import OutboxSession
 
 AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
@@ -126,7 +127,9 @@ def _load(connection: sa.Connection, state: State) -> AggregateRoot | None:
         connection, join_transaction_mode="rollback_only", info={HANDLES_EVENTS: True}
     ) as session:
         options = _eager_options(state.mapper, set())
-        root: AggregateRoot | None = session.get(state.class_, state.identity, options=options)
+        root: AggregateRoot | None = get_even_if_hidden(
+            session, state.class_, state.identity or (), options=options
+        )
         queue: list[object] = [] if root is None else [root]
         seen: set[State] = set()
         while queue:

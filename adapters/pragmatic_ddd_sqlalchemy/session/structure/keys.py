@@ -24,6 +24,8 @@ from pragmatic_ddd.domain.typed_ids import (
     id_class_of,
 )
 from pragmatic_ddd_sqlalchemy.backends.selection import columns_of
+from pragmatic_ddd_sqlalchemy.primitives.key_types import is_uuid_text, plain_type_of
+from pragmatic_ddd_sqlalchemy.session.structure.mapping_problems import check_found_by_id
 
 
 def omitted_key_columns(aggregate: object, aggregate_id: str) -> list[str]:
@@ -39,6 +41,7 @@ def omitted_key_columns(aggregate: object, aggregate_id: str) -> list[str]:
 
 def identity_of(mapper: Mapper[Any], aggregate_id: object, session: Session) -> object:
     """Like ``key_values``, but pass on the other forms of key that ``Session.get`` accepts."""
+    check_found_by_id(mapper)
     is_other_form = isinstance(aggregate_id, dict | list | sa.Row)
     if is_other_form or hasattr(aggregate_id, "__composite_values__"):
         return aggregate_id
@@ -53,6 +56,7 @@ def key_values(
     Raises:
         ValueError: The id has the wrong number of values.
     """
+    check_found_by_id(mapper)
     try:
         aggregate_id = _as_mapped(mapper, aggregate_id, session)
     except ValueError:
@@ -106,28 +110,53 @@ def key_value(
     Raises:
         ValueError: The text is not an integer or a UUID that the column can hold.
     """
-    if type(value) in (int, uuid.UUID):
+    if type(value) is int:
         return value
+    if type(value) is uuid.UUID:
+        return str(value) if is_uuid_text(column.type) else value
     if described := column_id_class(column):
         return _typed_key(described, value)
-    kind = column.type
-    while isinstance(kind, sa.TypeDecorator) and not _converts_values(kind):
-        kind = kind.impl_instance
+    kind = plain_type_of(column)
     value_class: type = type(value)
     given = id_class(value_class)
     if given and given.field and type(kind).__module__.startswith("sqlalchemy."):
         value = given.unwrap(value)  # only a custom type can bind a value object
-    if not isinstance(value, str):
-        return value
+    return _from_text(column, kind, value, session) if isinstance(value, str) else value
+
+
+def _from_text(
+    column: sa.ColumnElement[Any], kind: object, value: str, session: Session | sa.Connection
+) -> object:
     try:
         if isinstance(kind, sa.Integer):
             return _in_range(int(value), kind, column, session)
         if isinstance(kind, sa.Uuid):
             parsed = uuid.UUID(value)
+            if is_uuid_text(kind):
+                return _stored_uuid(column, value, str(parsed), session)
             return parsed if kind.as_uuid else value
     except ValueError:
         raise ValueError(f"{value!r} is not a valid key for {column}, a {kind!r}") from None
     return value
+
+
+def _stored_uuid(
+    column: sa.ColumnElement[Any], given: str, loaded: str, session: Session | sa.Connection
+) -> str:
+    """Return the form in which a UUID is loaded, unless a row holds the given capitals.
+
+    A database without a UUID type stores the text as it is inserted, and may compare it by case.
+    """
+    if given == given.lower() or _dialect_of(session, column).supports_native_uuid:
+        return loaded
+    has_capitals = session.scalar(sa.select(sa.exists().where(column == given, column != loaded)))
+    return given if has_capitals else loaded
+
+
+def _dialect_of(session: Session | sa.Connection, column: sa.ColumnElement[Any]) -> sa.Dialect:
+    if isinstance(session, sa.Connection):
+        return session.dialect
+    return session.get_bind(clause=sa.select(column)).dialect
 
 
 def _typed_key(described: IdClass, value: object) -> object:
@@ -149,12 +178,7 @@ def _in_range(
     bits = 16 if isinstance(kind, sa.SmallInteger) else bits
     if _fits(number, bits):
         return number
-    bind = (
-        session
-        if isinstance(session, sa.Connection)
-        else session.get_bind(clause=sa.select(column))
-    )
-    dialect = bind.dialect
+    dialect = _dialect_of(session, column)
     if columns_of(dialect).can_compare(number, kind.dialect_impl(dialect)):
         return number
     raise ValueError("out of range")
@@ -162,14 +186,6 @@ def _in_range(
 
 def _fits(number: int, bits: int) -> bool:
     return -(1 << bits - 1) <= number < 1 << bits - 1
-
-
-def _converts_values(kind: sa.TypeDecorator[Any]) -> bool:
-    """Return whether a custom type does its own conversion, and may therefore expect text."""
-    return any(
-        getattr(type(kind), name) is not getattr(sa.TypeDecorator, name)
-        for name in ("process_bind_param", "bind_processor")
-    )
 
 
 def bindable_key(column: sa.ColumnElement[Any], key: object, dialect: sa.Dialect) -> object:

@@ -7,6 +7,7 @@ import punq
 import pytest
 import sqlalchemy as sa
 from sqlalchemy import orm
+from sqlalchemy.dialects import sqlite
 from sqlalchemy.ext.associationproxy import association_proxy
 from sqlalchemy.orm.collections import collection_adapter
 
@@ -64,6 +65,9 @@ def samples():
             "SessionTransaction": session.get_transaction(),
             "TypeEngine": sa.Text(),
             "UOWTransaction": flushes[0],
+            "Update": sa.update(Order),
+            "UpdateCompileState": sa.sql.base.CompileState.plugins["orm", "update"],
+            "Upsert": sqlite.insert(Order).on_conflict_do_update(set_={"id": 2}),
             "instance": order,
             "orm": orm,
             "pool": sa.pool,

@@ -1,0 +1,28 @@
+"""The types of key columns, as far as the library knows how they convert values."""
+
+from typing import Any
+
+import sqlalchemy as sa
+from sqlalchemy.types import TypeEngine
+
+
+def plain_type_of(column: sa.ColumnElement[Any]) -> TypeEngine[Any]:
+    """Return a column's type, without the decorators that leave values unchanged."""
+    kind = column.type
+    while isinstance(kind, sa.TypeDecorator) and not _converts_values(kind):
+        kind = kind.impl_instance
+    return kind
+
+
+def is_uuid_text(kind: TypeEngine[Any]) -> bool:
+    """Return whether a type loads a UUID as text in lower case, on every database."""
+    variants = (kind, *kind._variant_mapping.values())  # noqa: SLF001  # there is no public name
+    return all(isinstance(variant, sa.Uuid) and not variant.as_uuid for variant in variants)
+
+
+def _converts_values(kind: sa.TypeDecorator[Any]) -> bool:
+    """Return whether a custom type does its own conversion, and may therefore expect text."""
+    return any(
+        getattr(type(kind), name) is not getattr(sa.TypeDecorator, name)
+        for name in ("process_bind_param", "bind_processor")
+    )
