@@ -3,6 +3,7 @@
 An event is serialized once, when it is stored, and those bytes are sent unchanged.
 """
 
+import copy
 import datetime as dt
 from collections.abc import Callable, Iterable, Mapping
 
@@ -39,6 +40,7 @@ from pragmatic_ddd.ports.message_headers import (
     MAX_HEADER_LENGTH,
     OCCURRED_AT,
     OPERATION_CODE,
+    PAYLOAD_ENCODING,
     is_valid_header,
 )
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
@@ -97,6 +99,7 @@ class EventEncoding:
         default=LARGEST_PAYLOAD_BYTES, validator=[of_type(int), validators.ge(1)]
     )
     _misuse: MisuseLog = attrs.field(factory=_misuse.scoped, init=False, eq=False, repr=False)
+    _needs_text: bool = attrs.field(default=False, init=False, repr=False)  # see for_cdc
 
     def encode(self, event: DomainEvent, *, aggregate_type: str) -> OutboxMessage:
         """Encode an event, keeping its sequence position (aggregate version and event index).
@@ -110,6 +113,13 @@ class EventEncoding:
         output = self._output_of(event)
         headers = self._headers_of(event)
         payload = stored_output(output, headers, event, self.serializer)
+        if self._needs_text and PAYLOAD_ENCODING in headers:
+            reason = (
+                f"{type(self.serializer).__name__} wrote binary data (empty, not UTF-8, or with "
+                "NUL), which change data capture cannot send: write text, or set outbox.mode "
+                "to relay"
+            )
+            raise EventSerializationError(event.event_type, "", reason)
         if len(payload) > self.largest_payload_bytes:
             raise self._too_large(event, f"{len(payload)} bytes as base64")
         return OutboxMessage(
@@ -236,6 +246,17 @@ def _breaks_chain(headers: Mapping[str, str], inherited: Mapping[str, str]) -> b
     # A message without the header, such as a cron tick, has no chain to break.
     handled_id = handled_correlation_id()
     return bool(handled_id) and correlation_id != handled_id
+
+
+def for_cdc(encoding: EventEncoding) -> EventEncoding:
+    """Return a copy that rejects binary payloads, which a connector would send as base64.
+
+    The store cannot check this, because it also inserts timers and resent rows that were stored
+    before the mode was changed.
+    """
+    restricted = copy.copy(encoding)
+    object.__setattr__(restricted, "_needs_text", True)
+    return restricted
 
 
 def _with_full_key(message: OutboxMessage, aggregate: AggregateRoot) -> OutboxMessage:

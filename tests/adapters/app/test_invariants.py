@@ -126,7 +126,7 @@ def shared_app(request, tmp_path_factory):
 def app(shared_app, caplog):
     with shared_app.session() as session:
         for table in (Item, Parcel, Van, unmapped.tabs, shared_app.store.table):
-            session.execute(sa.delete(table))
+            session.execute(sa.delete(table).execution_options(pragmatic_ddd_skip_invariants=True))
         add_van(session)
     yield shared_app
     assert not caplog.get_records("call")
@@ -313,7 +313,9 @@ def test_children_that_are_older_than_their_root_cannot_break_it(app, with_for_u
 @pytest.mark.parametrize("is_repaired", [False, True])
 def test_an_invalid_row_can_be_read_and_then_repaired_or_deleted(app, is_repaired):
     with app.session() as session:
-        session.execute(sa.update(Van).values(capacity=1))
+        session.execute(
+            sa.update(Van).execution_options(pragmatic_ddd_skip_invariants=True).values(capacity=1)
+        )
         van = find(session)
         savepoint = session.begin_nested()
         van.load(1)

@@ -197,10 +197,12 @@ def test_other_engines_and_sessions_that_opt_out_keep_their_events(shop, tmp_pat
     other = create_sqlite_engine(tmp_path / "other.db")
     order_table.metadata.create_all(other)
 
-    for session in (
-        Session(other),
-        Session(shop.engine, info={"pragmatic_ddd.handles_events": True}),
-    ):
+    with Session(other) as session:
+        session.add(Order.place("o1"))
+        with pytest.raises(UnitOfWorkError, match="no outbox attached"):
+            session.commit()
+    for engine in (other, shop.engine):
+        session = Session(engine, info={"pragmatic_ddd.handles_events": True})
         with session, session.begin():
             session.add(order := Order.place("o1"))
         assert len(order.triggered_events) == 1

@@ -9,7 +9,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import sessionmaker
 
-from pragmatic_ddd.errors import ConfigurationError
+from pragmatic_ddd.errors import ConfigurationError, UnitOfWorkError
 from pragmatic_ddd.ports import Reservation, StoredMessage
 from pragmatic_ddd_sqlalchemy.connections.engine import create_memory_engine, create_sqlite_engine
 from pragmatic_ddd_sqlalchemy.outbox import SqlAlchemyOutbox
@@ -149,7 +149,8 @@ def test_an_event_raised_after_the_commit_is_not_stored_if_the_session_is_closed
     with sessions() as session:
         session.add(order)
         session.commit()
-        session.close()
+        with pytest.raises(UnitOfWorkError, match="closed with no later commit"):
+            session.close()
         session.commit()
 
     assert shop.rows() == ["order.placed"]
