@@ -4,8 +4,12 @@ import pytest
 
 from pragmatic_ddd.application.outbox import OutboxUnitOfWork
 from pragmatic_ddd.domain import invariant
-from pragmatic_ddd.errors import ConcurrencyError, DomainError, UnitOfWorkError
-from tests.support.warning_codes import warning_codes
+from pragmatic_ddd.errors import (
+    BrokenRuleAggregateError,
+    ConcurrencyError,
+    DomainError,
+    UnitOfWorkError,
+)
 from tests.unit.application.orders import ORDER_RULES, Invoice, Order, OrderRules, Shop, work_on
 
 
@@ -60,19 +64,21 @@ def test_a_data_sync_hook_that_breaks_a_rule_fails_the_commit(shop: Shop) -> Non
     assert shop.orders.find_by_id("o1") is None
 
 
-def test_a_broken_rule_that_the_data_sync_hook_records_is_stored_with_one_warning(shop, caplog):
+def test_a_broken_rule_that_the_data_sync_hook_records_fails_the_commit(shop):
     class CheckedOrder(Order):
         def trigger_data_sync_hook(self):
             self.add_broken_rule(OrderRules.NO_LINES)
 
-    for order_id in ("o1", "o2"):
-        with shop.work() as work:
-            work.add(CheckedOrder.place(order_id))
+    checked = CheckedOrder.place("o2")
+    with shop.work() as work:
+        work.add(Order.place("o1", "cup"))
+        work.add(checked)
+        with pytest.raises(BrokenRuleAggregateError, match="at least one line"):
             work.commit()
 
-    assert shop.orders.find_by_id("o2") is not None
-    assert warning_codes(caplog) == ["broken-rule-stored"]
-    assert OrderRules.NO_LINES.code in caplog.text
+    assert [shop.orders.find_by_id(order_id) for order_id in ("o1", "o2")] == [None, None]
+    assert checked.is_new
+    assert len(checked.triggered_events) == 1
 
 
 def test_a_rule_does_not_apply_to_a_later_unit_of_work(shop: Shop) -> None:
