@@ -16,7 +16,6 @@ from sqlalchemy.orm.collections import collection_adapter
 
 from pragmatic_ddd.domain.entity import id_of
 from pragmatic_ddd.errors import UnitOfWorkError
-from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
 from pragmatic_ddd_sqlalchemy.session.ownership.backref_entries import drop_implicit_entries
 from pragmatic_ddd_sqlalchemy.session.state.aliases import ListOfParent, State
 from pragmatic_ddd_sqlalchemy.session.structure.children import Relationship, loaded_members
@@ -80,33 +79,26 @@ class CommitCheck:
     _members: dict[ListOfParent, Collection[State]] = attrs.field(factory=dict)
 
     def leave_one_parent(self, lists: Iterable[ListOfParent]) -> bool:
-        """Remove each child of these lists from its former parent. Return whether any had one.
+        """Check that each child of these lists has one parent. Return whether a list has changed.
+
+        A backref moves a child, but SQLAlchemy leaves it in the former list if it cannot find that
+        without a query, as for detached objects. This method finishes such a move.
 
         Raises:
-            UnitOfWorkError: Two new parents list a child. No list was changed.
+            UnitOfWorkError: Two parents list a child. No list was changed.
         """
-        moves: dict[Link, tuple[object, object]] = {}
+        former_parents: dict[Link, object] = {}
         for parent, relationship in lists:
             for child in self._listed_by(parent, relationship):
-                if move := self._move_of(child, relationship):
-                    moves[child, relationship] = move
-        for (child, relationship), (former, owner) in moves.items():
+                former = self._former_parent(child, relationship)
+                if former is not None:
+                    former_parents[child, relationship] = former
+        for (child, relationship), former in former_parents.items():
             _remove(former, relationship, child.obj())
-            place = "list" if relationship.uselist else "field"
-            steps = (
-                "remove it and then append it"
-                if relationship.uselist
-                else "set the first field to None"
-            )
-            misuse.once("child-in-two-parents").warn(
-                f"one {child.class_.__name__} has moved from {_path(former, relationship)} to "
-                f"{_path(owner, relationship)}, although it was still in the first {place}: "
-                f"to move a child, {steps}; to copy it, create a new one"
-            )
-        return bool(moves)
+        return bool(former_parents)
 
-    def _move_of(self, child: State, relationship: Relationship) -> tuple[object, object] | None:
-        """Return the parent that loses a child and the one that keeps it, if two list it."""
+    def _former_parent(self, child: State, relationship: Relationship) -> object:
+        """Return the parent that still lists a child that a backref has moved, or ``None``."""
         known = self.child_parents.get((child, relationship))
         if known is None or len(known.parents) <= 1 or not child.persistent:
             return None
@@ -115,15 +107,17 @@ class CommitCheck:
             for parent in known.parents
             if child in self._listed_by(instance_state(parent), relationship)
         ]
+        if len(holders) <= 1:
+            return None
         new_parents = [parent for parent in holders if parent is not known.origin]
-        if len(new_parents) > 1:
-            paths = " and ".join(_path(parent, relationship) for parent in new_parents[:2])
-            name = child.class_.__name__
-            raise UnitOfWorkError(
-                f"{paths} have both received the same {name}, but a child has one parent: create "
-                f"a new {name} for each of them"
-            )
-        return (holders[0], holders[1]) if len(holders) > 1 else None
+        if len(new_parents) == 1 and relationship.back_populates:
+            return holders[0]
+        name = child.class_.__name__
+        removal = "remove it from the old list" if relationship.uselist else "clear the old field"
+        raise UnitOfWorkError(
+            f"{relationship} has the same {name} in two parents, but a child has one parent: to "
+            f"move it, {removal}; to copy it, create a new {name}"
+        )
 
     def _listed_by(self, parent: State, relationship: Relationship) -> Collection[State]:
         if (parent, relationship) not in self._members:

@@ -31,6 +31,7 @@ from pragmatic_ddd_sqlalchemy.session.structure.children import (
     parent_links,
     with_cascade,
 )
+from pragmatic_ddd_sqlalchemy.session.structure.hidden_rows import get_even_if_hidden
 
 Roots = frozenset[Mapper[Any]]  # a result of owning_roots
 
@@ -159,7 +160,7 @@ class Postponements:
                 continue
             # The program takes it for deleted, and has expunged it or made it transient.
             self.forget(state)
-            stored = self.session.get(cls, key, identity_token=token)
+            stored = get_even_if_hidden(self.session, cls, key, token)
             if stored is not None:
                 self.session.delete(stored)
                 self.deferred_deletes[instance_state(stored)] = cls, key, token

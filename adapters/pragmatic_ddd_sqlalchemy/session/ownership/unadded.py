@@ -10,8 +10,9 @@ import attrs
 from sqlalchemy.orm import attributes
 from sqlalchemy.orm.state import PendingCollection
 
-from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
+from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.session.ownership.backref_entries import drop_last_entry
+from pragmatic_ddd_sqlalchemy.session.ownership.unadded_roots import is_incomplete
 from pragmatic_ddd_sqlalchemy.session.state.aliases import ListOfParent, State
 from pragmatic_ddd_sqlalchemy.session.structure.children import (
     ParentLink,
@@ -117,18 +118,22 @@ class UnaddedChildren:
                     changes.setdefault(loading.key, PendingCollection()).append(child)
 
     def prepare_commit(self) -> None:
-        """Remove what is not stored from the lists, so that the invariants do not count it."""
+        """Remove the obsolete children from the lists, so that the invariants do not count them.
+
+        Raises:
+            UnitOfWorkError: A list shows another child that is not stored.
+        """
         for (parent, relationship), left_out in self._lists.items():
             shown = set(map(id, loaded_members(parent, relationship)))
             for state, child in left_out.children.items():
                 if state.transient and parent.persistent and id(child) in shown:
-                    drop_last_entry(parent, relationship, child)
-                    if state not in self.obsolete:
-                        misuse.once("child-not-stored").warn(
-                            f"{relationship} lists a new {state.class_.__name__} that is not "
+                    if not self._is_obsolete(state):
+                        raise UnitOfWorkError(
+                            f"{relationship} lists a new {state.class_.__name__} that would not be "
                             "stored, because it has no owner or was expunged: append it to the "
                             "list of its owner, or remove it from this list"
                         )
+                    drop_last_entry(parent, relationship, child)
         self._lists.clear()
 
     def roll_back_savepoint(self, loaded_lists: Iterable[ListOfParent]) -> None:
@@ -140,7 +145,10 @@ class UnaddedChildren:
                     self.obsolete.add(child)
 
     def _is_withdrawn(self, child: State) -> bool:
-        return child in self.obsolete or self._expunged.get(child) == child.parents
+        return self._is_obsolete(child) or self._expunged.get(child) == child.parents
+
+    def _is_obsolete(self, child: State) -> bool:
+        return child in self.obsolete or is_incomplete(child)
 
 
 def _is_satisfied(child: State, link: ParentLink) -> bool:

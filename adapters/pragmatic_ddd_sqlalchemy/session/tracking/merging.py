@@ -20,7 +20,9 @@ def check_mergeable(session: Session, given: object) -> None:
         )
     mapper = object_mapper(given)
     for referred, *_ in mapper.cascade_iterator("merge", instance_state(given)):
-        if has_events(referred) and object_session(referred) is not session:
+        # A backref can lead back to the instance itself.
+        is_other = referred is not given and object_session(referred) is not session
+        if is_other and has_events(referred):
             raise UnitOfWorkError(
                 f"merge() would lose the events of {describe(referred)}: merge it separately"
             )

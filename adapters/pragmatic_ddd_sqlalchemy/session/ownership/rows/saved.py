@@ -19,7 +19,6 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Mapper, Session, SessionTransaction, attributes
 
 from pragmatic_ddd.errors import UnitOfWorkError
-from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
 from pragmatic_ddd_sqlalchemy.session.ownership.rows.catalog import Catalog, Effect
 from pragmatic_ddd_sqlalchemy.session.ownership.rows.limits import MAX_ROWS, CopyError, MemoryBudget
 from pragmatic_ddd_sqlalchemy.session.ownership.rows.statements import (
@@ -118,8 +117,10 @@ class SavedRows:
         """Insert an object's rows with its present keys, and then the rows that depend on it.
 
         Raises:
-            UnitOfWorkError: Some of the deleted data may not have been saved.
+            UnitOfWorkError: Some of the deleted data may not have been saved, or the object's
+                delete listeners have run.
         """
+        _check_no_delete_listeners(state.mapper)
         copy = self._copies[state]
         if copy.failure is not None:
             raise _refusal(tables_of(state.mapper)[0], copy.failure)
@@ -136,7 +137,6 @@ class SavedRows:
             elif rows:
                 self._check_complete(connection, constraint.table, None)
                 insert_rows(connection, missing_rows(connection, constraint, rows), {})
-        _warn_of_delete_listeners(state.mapper)
 
     def _check_complete(
         self, connection: sa.Connection, table: sa.Table, mapper: Mapper[Any] | None
@@ -240,12 +240,11 @@ def _refusal(table: sa.Table, reason: str) -> UnitOfWorkError:
     )
 
 
-def _warn_of_delete_listeners(mapper: Mapper[Any]) -> None:
+def _check_no_delete_listeners(mapper: Mapper[Any]) -> None:
     listeners = [*mapper.dispatch.before_delete, *mapper.dispatch.after_delete]
     modules = [getattr(listener, "__module__", "") for listener in listeners]
     if not all(module.startswith("pragmatic_ddd_sqlalchemy.") for module in modules):
-        misuse.once("restored-after-delete-listeners").warn(
-            f"one {mapper.class_.__name__} was added again after a flush had deleted it. Its row "
-            "is restored, but its delete listeners have run, and their effects will be committed: "
-            f"{_REMEDY}"
+        raise UnitOfWorkError(
+            f"a removed {mapper.class_.__name__} cannot be added again, because a flush has "
+            f"deleted its row, and the effects of its delete listeners cannot be undone: {_REMEDY}"
         )

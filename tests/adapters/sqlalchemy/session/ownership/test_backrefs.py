@@ -60,12 +60,12 @@ def test_appending_it_twice_is_rejected(library):
             work.commit()
 
 
-def test_a_plain_session_keeps_both_entries(library):
+def test_a_plain_session_lists_such_a_child_once_too(library):
     with library.app.session() as session:
         shelf = session.get(Shelf, 2)
         shelf.books.append(Book(id=22, shelf=shelf))
 
-        assert [book.id for book in shelf.books] == [21, 22, 22]
+        assert [book.id for book in shelf.books] == [21, 22]
 
 
 @pytest.mark.parametrize("loads_list", [False, True])
@@ -92,18 +92,75 @@ def test_it_is_not_stored_if_its_parent_is_removed(library):
 
 
 @pytest.mark.parametrize("is_expunged", [False, True])
-def test_a_listed_child_that_is_not_stored_is_reported(library, caplog, is_expunged):
-    with library.command() as work:
-        author = work.get(Author, 1)
+def test_the_commit_raises_until_a_child_that_is_not_stored_is_unlisted(library, is_expunged):
+    with library.app.session() as session:
+        author = session.get(Author, 1)
         assert author.books == []
         book = Book(id=13, author=author)
         if is_expunged:
             book.shelf_id = 1
-            work.session.add(book)
-            work.session.expunge(book)
+            session.add(book)
+            session.expunge(book)
+        for _ in range(2):
+            with pytest.raises(UnitOfWorkError, match=r"Author\.books lists a new Book that would"):
+                session.commit()
 
-    assert (library.stored(Book.shelf_id), author.books) == (SHELVED, [])
-    assert [record.pragmatic_ddd_code for record in caplog.records] == ["child-not-stored"]
+        author.books.remove(book)
+        session.commit()
+
+    assert library.stored(Book.shelf_id) == SHELVED
+
+
+def test_a_command_with_a_listed_child_that_has_no_owner_stores_nothing(library):
+    with library.app.unit_of_work() as work:
+        work.get(Shelf, 1).name = "new"
+        author = work.get(Author, 1)
+        assert author.books == []
+        Book(id=13, author=author)
+        with pytest.raises(UnitOfWorkError, match="append it to the list of its owner"):
+            work.commit()
+
+    assert library.stored(Shelf.name)[1] == "shelf 1"
+
+
+def build_a_shelf(_work, author):
+    Shelf(id=3, books=[Book(id=13, author=author)])
+
+
+def append_and_remove(work, author):
+    books = work.get(Shelf, 1).books
+    books.append(Book(id=13, author=author))
+    books.pop()
+
+
+def fail_in_the_constructor(work, author):
+    with pytest.raises(TypeError):
+        Book(id=13, author=author, shelf=work.get(Shelf, 1), unknown=1)
+
+
+@pytest.mark.parametrize("drop", [build_a_shelf, append_and_remove, fail_in_the_constructor])
+def test_a_dropped_child_may_stay_in_a_list_that_does_not_own_it(library, drop):
+    with library.command() as work:
+        author = work.get(Author, 1)
+        assert author.books == []
+        drop(work, author)
+
+    assert library.stored(Book.shelf_id) == SHELVED
+
+
+@pytest.mark.parametrize("is_detached", [False, True])
+def test_a_backref_moves_a_child_that_is_only_appended(library, is_detached):
+    with library.app.session() as session:
+        source = session.get(Shelf, 1)
+        target = session.get(Shelf, 2)
+        books = [*source.books, *target.books]
+        if is_detached:  # SQLAlchemy then cannot find the former list
+            session.expunge_all()
+        target.books.append(books[0])
+        session.add_all([source, target])
+        session.commit()
+
+    assert library.stored(Book.shelf_id) == SHELVED | {11: 2}
 
 
 def test_a_stale_list_does_not_store_a_child_that_was_rolled_back(library):

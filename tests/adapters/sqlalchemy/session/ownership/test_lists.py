@@ -22,18 +22,22 @@ from tests.adapters.sqlalchemy.session.ownership.shop import (
 UNCHANGED = {"cup": "a", "pot": "a", "tea": "b"}
 
 
-def test_a_child_that_its_former_parent_still_lists_moves_with_a_warning(shop, caplog):
-    with shop.app.unit_of_work() as work:
-        source = work.get(Order, "a")
-        work.get(Order, "b").lines.append(source.lines[0])
-        assert work.session.scalar(sa.select(Line.order_id).filter_by(id="cup")) == "b"
-        work.commit()
+@pytest.mark.parametrize("queries", [False, True])
+def test_a_child_moves_only_once_its_former_parent_has_removed_it(shop, queries):
+    with shop.app.session() as session:
+        source = session.get(Order, "a")
+        session.get(Order, "b").lines.append(source.lines[0])
+        if queries:
+            assert session.scalar(sa.select(Line.order_id).filter_by(id="cup")) == "b"
+        with pytest.raises(UnitOfWorkError, match=r"Order\.lines has the same Line in two parents"):
+            session.commit()
+        assert shop.owners() == UNCHANGED
+
+        del source.lines[0]
+        session.commit()
 
     assert shop.owners() == UNCHANGED | {"cup": "b"}
     assert shop.versions() == {"a": 2, "b": 2}
-    assert [line.id for line in source.lines] == ["pot"]
-    (warning,) = caplog.messages
-    assert "one Line has moved from Order('a').lines to Order('b').lines" in warning
 
 
 def test_moving_a_child_advances_a_former_parent_that_is_not_loaded(shop):
@@ -58,6 +62,17 @@ def give_to_two(work, line):
     work.add(Order(id="c", lines=[line]))
 
 
+def repeat_order(work, _):
+    work.add(Order(id="c", lines=list(work.get(Order, "a").lines)))
+
+
+def share_address(work, _):
+    first = work.get(Order, "a")
+    first.address = Address(id="home")
+    work.session.flush()
+    work.get(Order, "b").address = first.address
+
+
 def replace_with_copy(work, line):
     work.get(Order, "a").lines[0] = copy.copy(line)
     work.session.flush()
@@ -73,7 +88,9 @@ def add_copy_of_root(work, _):
     [
         (list_twice, r"Order\('b'\).lines lists the same Line 2 times.*create a new Line"),
         (repeat_in_place, "lists the same Line 2 times"),
-        (give_to_two, "have both received the same Line.*create a new Line"),
+        (give_to_two, "the same Line in two parents"),
+        (repeat_order, "two parents.*remove it from the old list.*create a new Line"),
+        (share_address, "the same Address in two parents.*clear the old field"),
         (replace_with_copy, r"a copy.copy\(\) of Line cannot be stored: change the original"),
         (add_copy_of_root, r"a copy.copy\(\) of Order cannot be stored"),
     ],
@@ -241,10 +258,12 @@ def test_a_listener_sees_no_orphan_among_the_deleted_objects(shop):
     assert (seen, shop.owners()) == ([], {"cup": "a", "tea": "b"})
 
 
-def test_a_plain_session_leaves_a_class_without_invariants_to_sqlalchemy(shop):
-    with shop.app.session() as session, session.begin():
+def test_a_plain_session_rejects_a_repeated_child_too(shop):
+    with shop.app.session() as session:
         order = session.get(Order, "b")
         order.lines.append(order.lines[0])
+        with pytest.raises(UnitOfWorkError, match="lists the same Line 2 times"):
+            session.commit()
 
     assert shop.owners() == UNCHANGED
 

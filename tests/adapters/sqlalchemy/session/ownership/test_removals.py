@@ -7,6 +7,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy import orm
 
+from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy import Repository
 from tests.adapters.sqlalchemy.session.ownership.library import (
     Author,
@@ -192,17 +193,17 @@ def test_merge_replaces_a_removed_aggregate(library, autoflush, is_omitted):
     assert library.stored(Book.shelf_id) == {13: 1, 21: 2}
 
 
-@pytest.mark.parametrize("flushes", [False, True])
-def test_merge_without_autoflush_warns_unless_the_removal_was_flushed(library, caplog, flushes):
+def test_merge_without_autoflush_raises_until_the_removal_is_flushed(library):
+    replacement = Shelf(id=1, room_id=1, name="new")
+
     with library.command() as work, work.session.no_autoflush:
         work.remove(work.get(Shelf, 1))
-        if flushes:
-            work.session.flush()
-        work.session.merge(Shelf(id=1, room_id=1, name="new"))
+        with pytest.raises(UnitOfWorkError, match=r"a removed Shelf.*call session\.flush\(\)"):
+            work.session.merge(replacement)
+        work.session.flush()
+        work.session.merge(replacement)
 
-    codes = [record.pragmatic_ddd_code for record in caplog.records]
-    assert codes == ([] if flushes else ["merge-into-removed"])
-    assert library.stored(Shelf.name).get(1) == ("new" if flushes else None)
+    assert library.stored(Shelf.name) == {1: "new", 2: "shelf 2"}
 
 
 def books_in_block(session):

@@ -43,16 +43,23 @@ def check_only_deletion_succeeds(library, reason):
     assert library.stored(Book.shelf_id) == {11: 1, 21: 2}
 
 
-def test_a_restoration_warns_that_delete_listeners_have_run(library, deleted_books, caplog):
-    move_across_query(library)
+def test_a_child_cannot_return_after_its_delete_listeners_have_run(library, deleted_books):
+    with pytest.raises(UnitOfWorkError, match=r"removed Book.*delete listeners.*run no query"):
+        move_across_query(library)
 
-    assert (library.stored(Book.shelf_id), deleted_books) == (SHELVED | {12: 2}, [12])
-    assert [record.pragmatic_ddd_code for record in caplog.records] == [
-        "restored-after-delete-listeners"
-    ]
+    assert (library.stored(Book.shelf_id), deleted_books) == (SHELVED, [12])
 
 
-def test_a_root_without_listeners_is_restored_without_a_warning(library, caplog):
+def test_a_child_with_delete_listeners_moves_if_the_query_comes_first(library, deleted_books):
+    with library.command() as work:
+        assert ids(work, Book) == [11, 12, 21]
+        book = work.get(Shelf, 1).books.pop()
+        work.get(Shelf, 2).books.append(book)
+
+    assert (library.stored(Book.shelf_id), deleted_books) == (SHELVED | {12: 2}, [])
+
+
+def test_a_root_without_listeners_is_restored(library, caplog):
     with library.command() as work:
         shelf = work.get(Shelf, 1)
         Repository(Shelf, work.session).remove(shelf)
