@@ -60,6 +60,11 @@ class Member:
     def is_dirty(self) -> bool:
         return self.is_changed or self.is_child_changed
 
+    @property
+    def can_be_expired(self) -> bool:
+        """Whether it is new, has no change to discard, or has no event that may describe one."""
+        return self.is_new or not self.is_dirty or len(self.events) <= self.flushed
+
     def act(self, kind: str, what: str) -> None:
         if kind == CHANGE:
             self.values.count += 1
@@ -131,10 +136,9 @@ class View:
         self.flush(is_forced=True)
 
     def expire(self, id_: str) -> None:
-        """Discard what is not flushed: a change goes with its events."""
+        """Discard the unflushed changes. The events stay."""
         member = self.member(id_)
-        if member.is_dirty:
-            del member.events[member.flushed :]
+        assert member.can_be_expired
         member.values = copy.copy(self.rows[id_])
         member.is_changed = member.is_child_changed = False
 

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import initialize, precondition, rule
 from sqlalchemy.exc import IntegrityError
 
-from pragmatic_ddd.errors import EventSerializationError
+from pragmatic_ddd.errors import EventSerializationError, UnitOfWorkError
 from tests.adapters.sqlalchemy.session.model_harness import (
     CONNECTION,
     ENGINE,
@@ -185,10 +185,16 @@ class SessionStory(SessionGround):
     def discard(self, number: int, kind: str, how: str) -> None:
         self.act([(number, kind)])
         found, view = self._find(number), self.story.view
-        if how == "expire all":
+        if how == "expire all" and not all(held.can_be_expired for held in view.members.values()):
+            with pytest.raises(UnitOfWorkError, match="cannot discard a change"):
+                self._session.expire_all()
+        elif how == "expire all":
             self._session.expire_all()
             for id_ in [id_ for id_, member in view.members.items() if not member.is_new]:
                 view.expire(id_)
+        elif found is not None and not view.member(found.id).can_be_expired:
+            with pytest.raises(UnitOfWorkError, match="cannot discard a change"):
+                getattr(self._session, how)(found)
         elif found is not None and found not in self._session.new:
             view.expire(found.id)  # first: reading an expired id would autoflush
             getattr(self._session, how)(found)
