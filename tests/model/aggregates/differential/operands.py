@@ -111,15 +111,15 @@ def a_change_in_place(program, path):
 
 
 def a_discarding_call(program, variable, line):
-    """Return a statement that reloads a part of an order, and the changes that it discards."""
+    """Return a statement that reloads a part of an order, and the changes that it would lose."""
     method = f"session.{program.random.choice(['refresh', 'expire'])}"
     overwrite = "with session.no_autoflush: session.get({}, populate_existing=True, options=[{}])"
     order_key = f"Order, {variable}.id"
-    of_root = {"priority", "details"}
+    of_root = {"priority", "details", "new line"}
     calls = {
-        f"{method}({variable})": {*of_root, "quantity", "new line"},
+        f"{method}({variable})": {*of_root, "quantity"},
         f'{method}({variable}, ["priority"])': {"priority"},
-        f'{method}({variable}, ["lines"])': set(),
+        f'{method}({variable}, ["lines"])': {"new line"},
         f"{method}({line})": {"quantity"},
         f'{method}({line}, ["quantity"])': {"quantity"},
         "session.expire_all()": {*of_root, "quantity"},

@@ -477,18 +477,15 @@ def discard_change(program):
 
 
 def discard_some_changes(program):
-    """Raise an event for up to two changes. It is lost only if all of them are then discarded."""
+    """Raise an event for up to two changes. No reload may then discard any of them."""
     require(_can_reload(program))
     variable = a_root(program)
     path = f"{variable}.lines"
-    # Without this event, the changes so far could belong to the next one.
-    program.state.events.append(_collect_event(program, variable))
     program.run_on_mapped("session.flush()")
     program.children(path)
     line = bind_line(program, path)
     call, discarded = a_discarding_call(program, variable, line)
-    has_flushed_change = program.random.random() < 0.5
-    if has_flushed_change:
+    if program.random.random() < 0.5:
         program.run(f"{variable}.priority += 1")
         program.run_on_mapped("session.flush()")
     # A lazy load would flush some of the chosen changes, and the model could not tell which.
@@ -497,29 +494,20 @@ def discard_some_changes(program):
         "priority": f"{variable}.priority += 1",
         "details": f'{variable}.details["tags"].append(2)',
         "quantity": f"{line}.quantity += 1",
+        "new line": f"{path}.append({new_child(program, path)})",
     }
-    if program.style.has_backrefs:  # otherwise, a reload leaves the new line without an order
-        changes["new line"] = f"{path}.append({new_child(program, path)})"
     chosen = program.random.sample(list(changes), program.random.choice([0, 1, 1, 2, 2, 2]))
     for name in chosen:
-        run = program.run_on_mapped if name in discarded else program.run
-        run(changes[name])
-    event = _collect_event(program, variable)
-    program.run_on_mapped(call)
-    # A query affects the root only if it overwrites one of the root's own changes.
-    is_query_for_children = "selectinload" in call and chosen == ["quantity"]
-    affects_only_children = discarded == {"quantity"} or is_query_for_children
-    is_flushed_change_left = has_flushed_change and affects_only_children
-    if not chosen or not discarded.issuperset(chosen) or is_flushed_change_left:
-        program.state.events.append(event)
-    is_partial = not discarded.issuperset(chosen) or is_flushed_change_left
-    # A call can discard the change of the list, although the line's own reference still stores it.
-    is_list_reset = "new line" in chosen and ("lines" in call or "expire_all" in call)
-    has_lost_change = is_list_reset or not discarded.isdisjoint(chosen)
-    if has_lost_change and (is_partial or discarded == {"quantity"}):
-        program.may_warn = True
-    if "new line" in chosen and "selectinload" in call:  # that list lacks the unflushed line
-        _flush_and_reload(program, variable)
+        program.run(changes[name])
+    program.state.events.append(_collect_event(program, variable))
+    if discarded.isdisjoint(chosen):
+        program.run_on_mapped(call)
+    elif "populate_existing" in call:
+        program.run_on_mapped(call)
+        program.state.has_overwritten_change = True
+        program.state.is_finished = True
+    else:
+        program.run_on_mapped(f'assert is_refused(lambda: {call}), "a change was discarded"')
 
 
 def nest(program):
@@ -571,8 +559,8 @@ def update_in_bulk(program):
     first = a_root(program)
     second = a_root(program, other_than=[f"{first}.lines"])
     order_ids = [program.value(first).id, program.value(second).id]
-    program.bulk_updated_ids.update(order_ids)
     update = f'sa.update(Order).where(Order.id.in_({order_ids})).values(details={{"tags": []}})'
+    update += ".execution_options(pragmatic_ddd_skip_invariants=True)"
     on_plain = f'for order in {first}, {second}: order.details = {{"tags": []}}'
     program.run(f"session.execute({update})", on_plain=on_plain)
     program.has_changed_in_place = True

@@ -67,13 +67,14 @@ def evolve(original, **changes):
 
 @attrs.define
 class Decision:
-    """Why a commit must be refused, if it must. The first two reasons also end a joined command."""
+    """Why a commit must be refused, if it must. The first three also end a joined command."""
 
     sharing: str | None = None
+    has_unfinished_move: bool = False
     has_duplicate_key: bool = False
     has_false_invariant: bool = False
+    has_overwritten_change: bool = False
     is_refusal_optional: bool = False
-    has_moved_child: bool = False
 
     @property
     def required_refusal(self):
@@ -81,11 +82,17 @@ class Decision:
             return self.sharing or "a unique key is duplicated"
         if self.has_false_invariant:
             return self.sharing or "an invariant is false"
+        if self.has_overwritten_change:
+            return self.sharing or "a query has overwritten the change of an event"
         return self.sharing
 
     @property
     def allows_refusal(self):
-        return self.is_refusal_optional or self.required_refusal is not None
+        return (
+            self.is_refusal_optional
+            or self.has_unfinished_move
+            or self.required_refusal is not None
+        )
 
 
 class PlainState:
@@ -99,6 +106,7 @@ class PlainState:
         former_parents: The parent from which a child would move if another one received it.
         events: The aggregate id and the number of each collected event.
         copy_function: ``copy`` or ``deepcopy``, if an object comes from that function.
+        has_overwritten_change: Whether a query has overwritten a change with an unflushed event.
         is_finished: Whether the commit must follow, because Python does not define what further
             statements would do.
     """
@@ -111,6 +119,7 @@ class PlainState:
         self.former_parents = dict(self.stored_parents)
         self.events = []
         self.copy_function = None
+        self.has_overwritten_change = False
         self.is_finished = False
 
     @property
@@ -130,8 +139,9 @@ class PlainState:
         return {child: parents for child, parents in self.parents().items() if len(parents) > 1}
 
     def decide(self, style):
-        """Finish the implicit moves, as a commit or the end of a joined command does."""
+        """Finish the implicit moves. Without a backref, a commit must refuse them instead."""
         decision = Decision(is_refusal_optional=self.copy_function == "deepcopy")
+        decision.has_overwritten_change = self.has_overwritten_change
         if self.copy_function == "copy":
             decision.sharing = "an object is a shallow copy"
             return decision
@@ -143,7 +153,9 @@ class PlainState:
                 decision.sharing = f"{child.sku} is listed by two new parents"
             else:
                 _remove(former_parent, child)
-                decision.has_moved_child = True
+                decision.has_unfinished_move |= (
+                    isinstance(child, Shipment) or not style.has_backrefs
+                )
                 # A parent that got the child in this transaction, before a flush, is both a former
                 # and a new parent.
                 decision.is_refusal_optional |= self.stored_parents.get(child) not in parents

@@ -7,7 +7,12 @@ import random
 
 import sqlalchemy as sa
 
-from pragmatic_ddd.errors import AggregateNotFoundError, ConcurrencyError, PragmaticError
+from pragmatic_ddd.errors import (
+    AggregateNotFoundError,
+    ConcurrencyError,
+    PragmaticError,
+    UnitOfWorkError,
+)
 from tests.model.aggregates.differential import plain
 from tests.model.aggregates.differential.styles import Bid, OrderTouched, mapped_classes
 
@@ -31,9 +36,7 @@ class Program:
     Attributes:
         statements: What has run on the mapped objects, for the report.
         chosen_ids: The orders that an operation has chosen. Any other must keep its version.
-        bulk_updated_ids: The orders that were changed by SQL, which does not advance a version.
-        may_warn: Whether the library has met sharing, a copy or an ambiguous refresh, even if that
-            was rolled back.
+        may_warn: Whether the library has met sharing or a copy, even if that was rolled back.
     """
 
     def __init__(self, scenario, stored_orders, execute_inner):
@@ -46,7 +49,6 @@ class Program:
         self.statements = []
         self.depth = 0
         self.chosen_ids = set()
-        self.bulk_updated_ids = set()
         self.may_warn = False
         self.has_changed_in_place = False
         self.lists_in_use = []
@@ -54,6 +56,7 @@ class Program:
         self.plain = common | plain.CLASSES
         self.mapped = common | mapped_classes(self.style)
         self.mapped |= {"sa": sa, "OrderTouched": OrderTouched, "is_found": _is_found}
+        self.mapped["is_refused"] = _is_refused
         self.use(work=None, session=None)
         self._bind_plain_roots()
 
@@ -135,7 +138,7 @@ class Program:
 
     def decide(self):
         decision = self.state.decide(self.style)
-        self.may_warn |= decision.has_moved_child or decision.sharing is not None
+        self.may_warn |= decision.sharing is not None
         return decision
 
     def run_in_savepoint(self, body):
@@ -174,8 +177,8 @@ class Program:
                 raise AssertionError(f"a correct inner command was refused: {error!r}") from error
             self._restore(saved_state)
         else:
-            if decision.sharing:
-                raise AssertionError(f"an inner command was not refused: {decision.sharing}")
+            if decision.sharing or decision.has_unfinished_move:
+                raise AssertionError(f"an inner command was not refused: {decision}")
         finally:
             self.mapped["work"] = outer_work
 
@@ -196,6 +199,14 @@ class Program:
 
     def _bind_plain_roots(self):
         self.plain.update(self.state.roots, batch=self.state.batch)
+
+
+def _is_refused(call):
+    try:
+        call()
+    except UnitOfWorkError:
+        return True
+    return False
 
 
 def _is_found(work, order_class, order_id):

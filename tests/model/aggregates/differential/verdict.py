@@ -25,6 +25,10 @@ def _commit_faults(command, after):
     state = program.state
     if reason := command.decision.required_refusal:
         yield f"not refused: {reason}"
+    # The rollback before a retry expires a detached parent, which then no longer lists the child.
+    is_expired = command.has_met_rival and command.scenario.entry_point == "detached"
+    if command.decision.has_unfinished_move and not is_expired:
+        yield "not refused: the former parent of a child still lists it"
     if difference := _difference(state.orders, after.orders, program.style):
         yield f"wrong rows:\n{difference}"
     if after.orphans:
@@ -47,9 +51,7 @@ def _version_faults(command, after):
         old_version = command.before.versions[order.id]
         new_version = after.versions[order.id]
         versions = f"{order.id} went from version {old_version} to {new_version}"
-        is_changed = order.id not in program.bulk_updated_ids and _difference(
-            [originals[order.id]], [order], program.style
-        )
+        is_changed = _difference([originals[order.id]], [order], program.style)
         is_replaced = order not in program.state.stored_orders
         if is_changed or is_replaced or order.id in ids_with_events:
             if new_version <= old_version:
@@ -59,10 +61,6 @@ def _version_faults(command, after):
 
 
 def _warning_faults(command, warnings):
-    # The rollback before a retry expires a detached parent, which then no longer lists the child.
-    is_expired = command.has_met_rival and command.scenario.entry_point == "detached"
-    if command.decision.has_moved_child and not warnings and not is_expired:
-        yield "no warning: a child was moved from a parent that still listed it"
     # A handler's failed attempt is always logged.
     has_failed_attempt = command.has_met_rival and command.scenario.entry_point == "handler"
     if warnings and not command.program.may_warn and not has_failed_attempt:
