@@ -58,7 +58,7 @@ def using_engine(
 
 
 def lost_events_reported() -> contextlib.AbstractContextManager[None]:
-    """Warn of events in a session without an outbox, which ``strict`` sees only in one database."""
+    """Warn of events in a session without an outbox, even if its transaction is rolled back."""
 
     def check(session: Session, *_: object) -> None:
         if isinstance(session, OutboxSession) or session.info.get(HANDLES_EVENTS):

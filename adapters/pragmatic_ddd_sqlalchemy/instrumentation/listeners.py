@@ -30,6 +30,7 @@ MapperEvent = Literal[
     "mapper_configured",
     "after_configured",
     "init",
+    "init_failure",
     "load",
     "refresh",
     "refresh_flush",

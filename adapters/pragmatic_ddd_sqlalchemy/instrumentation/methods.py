@@ -14,10 +14,15 @@ _SessionMethod = Literal[
     "merge",
     "merge_all",
     "bulk_save_objects",
+    # No event reports these.
+    "bulk_insert_mappings",
+    "bulk_update_mappings",
 ]
+_ScopedSessionMethod = Literal["remove"]  # sync or async; it keeps a session whose close() raises
 _AsyncSessionMethod = Literal["__aexit__", "close", "reset"]  # only these see the caller's error
 _InstrumentedListMethod = Literal["__imul__"]  # SQLAlchemy does not instrument it
 _AutogenContextMethod = Literal["run_object_filters"]  # Alembic's; only env.py can pass a filter
+_CompileStateMethod = Literal["orm_pre_session_exec"]  # see bulk_statements.py
 
 # On one instance. An engine shares both with the copies from its execution_options().
 _DialectMethod = Literal[
@@ -43,9 +48,11 @@ _PoolMethod = Literal[
 
 WrappedMethod = Literal[
     _SessionMethod,
+    _ScopedSessionMethod,
     _AsyncSessionMethod,
     _InstrumentedListMethod,
     _AutogenContextMethod,
+    _CompileStateMethod,
     _DialectMethod,
     _PoolMethod,
 ]

@@ -1,4 +1,4 @@
-"""The warning about events and jobs that were raised but never stored."""
+"""The warning and the error for events and jobs that were raised but never stored."""
 
 from collections import Counter
 from collections.abc import Collection, Iterable
@@ -8,10 +8,13 @@ from pragmatic_ddd.domain.aggregate import AggregateRoot
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.domain.scheduling import ScheduledEvent, TimerRequest
 from pragmatic_ddd.domain.triggered_events import TriggeredEvents
+from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd.ports.timers import TimerChange
 
 _misuse = MisuseLog(__name__)
+
+_DISCARDED = "%s %s discarded, because %s"
 
 UNIT_OF_WORK_ENDED = (
     "the unit of work ended with no later commit: call commit() after the last event or job, or "
@@ -21,14 +24,13 @@ UNIT_OF_WORK_ENDED = (
 
 def warn_unstored(names: Iterable[str], reason: str) -> None:
     """Log one warning that names each kind of event or job, if there are any."""
-    counts = Counter(names)
-    if not counts:
-        return
-    listed = [name if count == 1 else f"{name} ({count} times)" for name, count in counts.items()]
-    verb = "was" if len(listed) == 1 else "were"
-    _misuse.always("events-discarded").warn(
-        "%s %s discarded, because %s", ", ".join(listed), verb, reason
-    )
+    if counts := Counter(names):
+        _misuse.always("events-discarded").warn(_DISCARDED, *_listed(counts), reason)
+
+
+def unstored_error(names: Iterable[str], reason: str) -> UnitOfWorkError:
+    """Return an error with the text of that warning."""
+    return UnitOfWorkError(_DISCARDED % (*_listed(Counter(names)), reason))
 
 
 def unstored_names(
@@ -58,6 +60,12 @@ def pending_names(events: TriggeredEvents, aggregate_name: str) -> list[str]:
             names.append("a deferred event")
     names += map(_scheduled_name, events.scheduled().values())
     return [f"{name} of {aggregate_name}" for name in names]
+
+
+def _listed(counts: Counter[str]) -> tuple[str, str]:
+    """Return the subject and the verb of a message."""
+    listed = [name if count == 1 else f"{name} ({count} times)" for name, count in counts.items()]
+    return ", ".join(listed), "was" if len(listed) == 1 else "were"
 
 
 def _scheduled_name(scheduled: ScheduledEvent) -> str:

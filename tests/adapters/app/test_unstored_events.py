@@ -17,7 +17,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from pragmatic_ddd.application.command_executor import CommandExecutor
 from pragmatic_ddd.domain import MessageCode
-from pragmatic_ddd.errors import DomainError
+from pragmatic_ddd.errors import DomainError, UnitOfWorkError
 from pragmatic_ddd_app import Router, cancel_job, enqueue, record_event
 from tests.adapters.app.test_jobs import Write, writing_router
 from tests.adapters.app.test_record_event import Base, Person, Ticket, step
@@ -36,6 +36,8 @@ EVERYTHING = {
     "a deferred event of cinema.ticket",
     "event durable.step of people",
 }
+# Another session can still save an aggregate that this one has only loaded.
+OF_A_LOADED_TICKET = {EVENT, f"scheduled {EVENT}", "a deferred event of cinema.ticket"}
 SOLD_OUT = MessageCode("cinema.sold-out", "sold out")
 
 
@@ -56,6 +58,17 @@ def _fast_collections():
     gc.freeze()
 
 
+def names_in(message):
+    return message.split(" discarded")[0].rsplit(" ", 1)[0].split(", ")
+
+
+@contextlib.contextmanager
+def rejected(names):
+    with pytest.raises(UnitOfWorkError) as raised:
+        yield
+    assert set(names_in(str(raised.value))) == names
+
+
 @pytest.fixture
 def reported(caplog):
     """Return a function that takes the names out of the warnings so far."""
@@ -64,8 +77,7 @@ def reported(caplog):
         gc.collect()
         warnings = [message for message in caplog.messages if " discarded, because" in message]
         caplog.clear()
-        lists = [warning.split(" discarded")[0].rsplit(" ", 1)[0] for warning in warnings]
-        names = [name for listed in lists for name in listed.split(", ")]
+        names = [name for warning in warnings for name in names_in(warning)]
         assert len(names) == len(set(names))
         return set(names)
 
@@ -92,20 +104,33 @@ def test_what_follows_the_last_commit_is_reported_at_once(app, reported, ending)
     session = app.session()
     session.commit()
     ticket = raise_everything(session)
-    getattr(session, ending)()
-    assert reported() == EVERYTHING
+    with rejected(EVERYTHING):
+        getattr(session, ending)()
 
     del session, ticket
     assert not reported()
 
 
-def test_a_forgotten_commit_is_reported(app, reported):
+def test_a_forgotten_commit_is_an_error_if_nothing_else_would_reveal_it(app, reported):
+    with rejected(EVERYTHING - OF_A_LOADED_TICKET), app.session() as session:
+        raise_everything(session)
+    assert reported() == OF_A_LOADED_TICKET
+
+    with rejected(EVERYTHING), app.unit_of_work() as work:
+        raise_everything(work.session)
+    assert not reported()
+    assert app.engine.pool.checkedout() == 0
+
+
+def test_a_forgotten_commit_of_a_change_is_a_warning(app, reported):
     with app.session() as session:
         raise_everything(session)
+        session.add(Person(id=1))
     assert reported() == EVERYTHING
 
     with app.unit_of_work() as work:
         raise_everything(work.session)
+        work.session.add(Person(id=1))
     assert reported() == EVERYTHING
 
     with app.unit_of_work() as work:
@@ -116,8 +141,8 @@ def test_a_forgotten_commit_is_reported(app, reported):
 
 
 def test_an_after_commit_listener_is_reported_unless_another_commit_follows(app, reported):
-    for commits, expected in [(1, {JOB, EVENT}), (2, set())]:
-        with orm.Session(app.engine) as session:
+    for commits, outcome in [(1, rejected({JOB, EVENT})), (2, contextlib.nullcontext())]:
+        with outcome, orm.Session(app.engine) as session:
             ticket = session.get_one(Ticket, 1)
 
             @sa.event.listens_for(session, "after_commit", once=True)
@@ -127,7 +152,7 @@ def test_an_after_commit_listener_is_reported_unless_another_commit_follows(app,
 
             for _ in range(commits):
                 session.commit()
-        assert reported() == expected
+        assert not reported()
     assert len(stored(app)) == 2
 
 
@@ -136,7 +161,9 @@ def test_an_after_commit_listener_is_reported_unless_another_commit_follows(app,
 def test_a_later_failure_does_not_hide_the_job_of_an_after_commit_listener(
     app, reported, ending, has_next_transaction
 ):
-    with contextlib.suppress(KeyError), app.session() as session:
+    is_open_at_close = ending == "close" or (ending == "rollback" and not has_next_transaction)
+    outcome = rejected({JOB}) if is_open_at_close else contextlib.suppress(KeyError)
+    with outcome, app.session() as session:
         sa.event.listen(session, "after_commit", lambda _: enqueue(session, Write(label="")))
         session.commit()
         if has_next_transaction:
@@ -146,7 +173,7 @@ def test_a_later_failure_does_not_hide_the_job_of_an_after_commit_listener(
         elif ending == "exception":
             raise KeyError
 
-    assert reported() == {JOB}
+    assert reported() == (set() if is_open_at_close else {JOB})
 
 
 def test_an_error_after_a_units_commit_does_not_hide_the_job_of_a_listener(app, reported):
@@ -327,9 +354,11 @@ def test_flask_is_quiet_only_about_failed_requests(app, reported):
             raise KeyError
         return "" if status == 200 else flask.abort(status)
 
-    for status, expected in [(409, set()), (500, set()), (200, {JOB})]:
+    for status in (409, 500):
         assert web.test_client().get(f"/{status}").status_code == status
-        assert reported() == expected
+    with rejected({JOB}):
+        web.test_client().get("/200")
+    assert not reported()
 
 
 @pytest.mark.parametrize("kind", ["session", "aclosing", "unit of work"])
@@ -346,14 +375,21 @@ def test_async_code_is_reported_only_if_it_forgets_to_commit(app, reported, kind
         }[kind]
         found = {}
         for ending in ("commit", "rollback", KeyError, asyncio.CancelledError, None):
-            with contextlib.suppress(KeyError, asyncio.CancelledError):
+            names = set()
+            try:
                 async with begin() as work:
                     await getattr(work, "session", work).run_sync(raise_everything)
                     if isinstance(ending, str):
                         await getattr(work, ending)()
                     elif ending:
                         raise ending
-            if names := reported():
+            except UnitOfWorkError as error:
+                names.update(names_in(str(error)))
+                assert names >= {JOB}
+            except (KeyError, asyncio.CancelledError):
+                assert ending is not None
+            await asyncio.sleep(0)  # the loop holds the error and its frames until its next step
+            if names := names | reported():
                 found[ending] = names
         enqueue(AsyncSession(engine), Write(label=""))
         found["abandoned"] = reported()
@@ -389,5 +425,5 @@ def test_zope_commits_a_request_that_changes_no_row(app, reported, scope):
 
     with manager as request:
         request.addAfterCommitHook(lambda _: enqueue(session, Write(label="")))
-    session.close()
-    assert reported() == {JOB}
+    with rejected({JOB}):
+        session.close()

@@ -1,4 +1,4 @@
-"""Warns when a session's engine does not determine its outbox.
+"""Rejects the events of a session whose engine does not determine its outbox.
 
 A session that comes from no application uses the outbox that was last attached to its engine. If
 two running applications share the engine, that may be the wrong one.
@@ -9,8 +9,8 @@ from collections.abc import Iterator
 
 import sqlalchemy as sa
 
+from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.connections.engine import root_engine
-from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
 
 _RUNNING = "_pragmatic_ddd_running_outboxes"  # an attribute of an engine
 
@@ -26,13 +26,17 @@ def running_on(engine: sa.Engine, outbox: sa.Table) -> Iterator[None]:
         running.remove(outbox.fullname)
 
 
-def warn_if_shared(engine: sa.Engine, used: sa.Table) -> None:
-    """Warn if the engine, which has given a session its outbox, has another running one."""
+def reject_if_shared(engine: sa.Engine) -> None:
+    """Check that the engine, which has given a session its outbox, has no other running one.
+
+    Raises:
+        UnitOfWorkError: It has.
+    """
     running = vars(engine).get(_RUNNING) or vars(root_engine(engine)).get(_RUNNING, ())
     if len(names := sorted(set(running))) > 1:
-        misuse.once("shared-engine").warn(
-            f"a plain session has stored events in {used.fullname}, but running applications with "
-            f"the outboxes {', '.join(names)} share its engine, so the subscribers of the others "
-            "do not get these events: use one Application with a Router for each bounded context, "
-            "or take the session from the right application, with app.execute or app.session()"
+        raise UnitOfWorkError(
+            "cannot choose the outbox for the events of a plain session, because running "
+            f"applications with the outboxes {', '.join(names)} share its engine: take the session "
+            "from the right application, with app.execute or app.session(), or use one Application "
+            "with a Router for each bounded context"
         )

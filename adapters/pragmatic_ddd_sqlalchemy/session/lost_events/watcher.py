@@ -10,24 +10,17 @@ state as its first argument. If ``find`` returns ``None``, the callback is skipp
 import functools
 from collections.abc import Callable, Iterable, Sequence
 from typing import TypeVar
-from weakref import WeakKeyDictionary
 
 import sqlalchemy as sa
 from sqlalchemy.orm import InstanceState, Session, SessionTransaction
+from sqlalchemy.orm.attributes import instance_state
 
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
 from pragmatic_ddd_sqlalchemy.instrumentation.methods import wrap_method
 
-# All detectors read these two. They are here because this module imports no back end.
 # Key in the info of a session. With True, the program takes the events itself.
 HANDLES_EVENTS = "pragmatic_ddd.handles_events"
-
-Location = tuple[str, int | None, object]  # the host, the port and the database
-
-# The location of each engine with an outbox. Its dialect stands for the engine, because the
-# copies made by Engine.execution_options() share it.
-outboxes: "WeakKeyDictionary[sa.Dialect, Location]" = WeakKeyDictionary()
 
 StateT = TypeVar("StateT")
 _Find = Callable[[Session], StateT | None]
@@ -103,7 +96,8 @@ def on_end(
 def on_save(callback: Callable[[Session, AggregateRoot, object], None]) -> None:
     """Report each aggregate that is given to a session, and the instance that the session holds.
 
-    That is the aggregate or its merged copy. It is ``None`` if a bulk save has written the row.
+    That is the aggregate, its merged copy, or the copy of the object from which a merge has
+    cascaded to it. It is ``None`` if a bulk save is about to write the row.
     """
 
     def report(session: Session, given: object, held: object) -> None:
@@ -139,7 +133,7 @@ def _merge(
     **options: object,
 ) -> object:
     merged = proceed(session, instance, **options)
-    report(session, instance, merged)
+    _report_merged(report, session, instance, merged)
     return merged
 
 
@@ -153,8 +147,15 @@ def _merge_all(
     given = list(instances)
     copies = proceed(session, given, **options)
     for instance, merged in zip(given, copies, strict=True):
-        report(session, instance, merged)
+        _report_merged(report, session, instance, merged)
     return copies
+
+
+def _report_merged(report: _Report, session: Session, given: object, merged: object) -> None:
+    report(session, given, merged)
+    state = instance_state(given)
+    for referred, *_ in state.mapper.cascade_iterator("merge", state):
+        report(session, referred, merged)
 
 
 def _bulk_save(
@@ -166,6 +167,6 @@ def _bulk_save(
     **options: object,
 ) -> None:
     given = list(objects)
-    proceed(session, given, *args, **options)
     for instance in given:
         report(session, instance, None)
+    proceed(session, given, *args, **options)

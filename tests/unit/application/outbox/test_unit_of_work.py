@@ -6,7 +6,6 @@ from pragmatic_ddd.application.outbox import (
     EventEncoding,
     OutboxRecorder,
     OutboxUnitOfWork,
-    unit_of_work,
 )
 from pragmatic_ddd.domain import AggregateRoot, DomainEvent
 from pragmatic_ddd.errors import (
@@ -24,7 +23,6 @@ from pragmatic_ddd_local import (
     InMemoryTransactionOperations,
 )
 from tests.support.outbox_builders import DEADLINE
-from tests.support.warning_codes import warning_codes
 
 
 class OrderPlaced(DomainEvent, name="shop.order.placed"):
@@ -470,22 +468,25 @@ def test_the_events_of_a_joined_transaction_are_left_to_the_relay(
     assert claim.message.event_type == "shop.order.placed"
 
 
-def test_a_store_that_cannot_join_the_transaction_is_reported(caplog, monkeypatch) -> None:
-    monkeypatch.setattr(unit_of_work, "_misuse", unit_of_work._misuse.scoped())  # once per process
+def test_a_store_that_cannot_join_the_transaction_is_rejected() -> None:
     transactions = InMemoryTransactionOperations()
+    orders = InMemoryRepository(Order, transactions)
+    store = InMemoryOutboxStore(transactions=InMemoryTransactionOperations())
     order = Order(id="o1")
     order.place()
 
     with OutboxUnitOfWork(
         transactions=transactions,
-        repositories={Order: InMemoryRepository(Order, transactions)},
-        store=InMemoryOutboxStore(transactions=InMemoryTransactionOperations()),
+        repositories={Order: orders},
+        store=store,
         encoding=EventEncoding(serializer=NameSerializer()),
     ) as work:
         work.add(order)
-        work.commit()
+        with pytest.raises(UnitOfWorkError, match=r"give store\.transactions"):
+            work.commit()
 
-    assert warning_codes(caplog) == ["events-committed-separately"]
+    assert orders.find_by_id("o1") is None
+    assert store.backlog().pending == 0
 
 
 def test_a_recorder_without_a_timer_table_cannot_schedule_an_event() -> None:

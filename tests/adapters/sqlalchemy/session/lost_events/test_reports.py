@@ -1,4 +1,4 @@
-"""A commit that would leave out events is rejected. If it has already happened, it is logged."""
+"""A commit that would leave out events is rejected."""
 
 import asyncio
 import contextlib
@@ -11,24 +11,16 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from pragmatic_ddd.errors import UnitOfWorkError
+from tests.support.databases import EVERY_DATABASE
 from tests.support.sqlalchemy.databases import any_shop, shop
-from tests.support.sqlalchemy.models import PREFIX, Order, metadata
+from tests.support.sqlalchemy.models import PREFIX, Order, metadata, outbox_message
 from tests.support.sqlalchemy.shop import shop_on
+from tests.support.sqlalchemy.statements import statements_of
+from tests.support.warning_codes import warning_codes
 
 __all__ = ["any_shop", "shop"]
 
-_OPT_OUT = (
-    "SqlAlchemyOutbox.attach(). If the application publishes these events itself, create the "
-    "session with info={'pragmatic_ddd.handles_events': True}"
-)
-
-
-def warnings_in(caplog):
-    return [
-        record.getMessage()
-        for record in caplog.records
-        if record.name.endswith("lost_events.reports")
-    ]
+_OPT_OUT = "create the session with info={'pragmatic_ddd.handles_events': True}"
 
 
 @contextlib.contextmanager
@@ -152,21 +144,31 @@ def test_an_aggregate_loaded_by_an_attached_session_is_rejected(shop):
         order.pay()
 
 
+@pytest.mark.parametrize("route", [insert, update, change_a_child, delete, merge, bulk_save])
+@pytest.mark.parametrize("service", EVERY_DATABASE[1:])
+def test_a_flush_in_autocommit_is_rejected_before_it_writes(service, route):
+    with shop_on(service) as shop:
+        shop.place("o1")
+        engine = shop.engine.execution_options(isolation_level="AUTOCOMMIT")
+        with statements_of(shop.engine) as statements, rejected(shop), Session(engine) as session:
+            route(session)
+            session.flush()
+
+    assert not [text for text in statements if text.startswith(("INSERT", "UPDATE", "DELETE"))]
+
+
 @pytest.mark.service("postgresql")
-def test_a_flush_in_autocommit_is_reported(caplog):
+def test_a_connection_in_autocommit_is_usable_after_a_rejection():
     with shop_on("postgresql") as shop:
         engine = shop.engine.execution_options(isolation_level="AUTOCOMMIT")
-        with Session(engine) as session:
-            insert(session)
-            session.flush()
-            session.rollback()
+        with engine.connect() as connection:
+            with rejected(shop), Session(connection) as session:
+                insert(session)
+                session.commit()
+            with Session(connection) as session, session.begin():
+                session.add(Order(id="without events", lines=[]))
 
-        assert "o2" in shop.orders()
-
-    (message,) = warnings_in(caplog)
-    assert "test.order 'o2'" in message
-    assert "AUTOCOMMIT" in message
-    assert _OPT_OUT in message
+        assert list(shop.orders()) == ["without events"]
 
 
 def test_commit_as_sql_in_an_attached_session_is_rejected(any_shop):
@@ -260,7 +262,7 @@ def test_a_commit_that_loses_nothing_is_not_reported(shop, caplog, route):
         session.add(Order(id="without events", lines=[]))
         session.commit()
 
-    assert warnings_in(caplog) == []
+    assert warning_codes(caplog) == []
     assert "without events" in shop.orders()
 
 
@@ -272,7 +274,7 @@ def test_an_aggregate_moved_to_an_attached_session_is_not_reported(shop, caplog)
         session.expunge(order)
         attached.add(order)
 
-    assert warnings_in(caplog) == []
+    assert warning_codes(caplog) == []
     assert len(shop.rows()) == 1
 
 
@@ -295,17 +297,19 @@ def test_a_session_that_drains_its_events_after_the_commit_must_say_so(shop, cap
 
     assert "o1" in shop.orders()
     assert len(drained) == 1
-    assert warnings_in(caplog) == []
+    assert warning_codes(caplog) == []
 
 
 def test_a_database_without_an_outbox_is_not_affected(shop, caplog):
+    """This suite sets ``pragmatic_ddd_allow_no_outbox``."""
     engine = sa.create_engine("sqlite://")
     metadata.create_all(engine)
+    outbox_message.drop(engine)
     with Session(engine) as session, session.begin():
         insert(session)
     engine.dispose()
 
-    assert warnings_in(caplog) == []
+    assert warning_codes(caplog) == []
     assert not engine.dialect.dispatch.handle_error
 
 

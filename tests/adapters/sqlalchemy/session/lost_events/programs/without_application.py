@@ -1,18 +1,17 @@
 """Scripts that import only the models. They need a process that has never created an outbox."""
 
 import asyncio
-import gc
 import json
 import logging
 import logging.handlers
 import sys
-import weakref
 
 import sqlalchemy as sa
 from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from pragmatic_ddd import AggregateRoot, DomainEvent
+from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy import outbox_message
 
 _ASYNC_DRIVERS = {"sqlite": "sqlite+aiosqlite", "postgresql": "postgresql+asyncpg"}
@@ -39,11 +38,12 @@ class Changed(DomainEvent, name="script.order.changed"):
 class Line(Base):
     __tablename__ = "lines"
     order_id = orm.mapped_column(sa.ForeignKey("orders.id"))
+    order = orm.relationship("Order", back_populates="lines")
 
 
 class Order(Base, AggregateRoot, name="script.order"):
     __tablename__ = "orders"
-    lines = orm.relationship(Line)
+    lines = orm.relationship(Line, back_populates="order")
 
 
 def _with_event(order):
@@ -68,7 +68,29 @@ def insert(session):
     session.commit()
 
 
+def merge(session):
+    session.merge(_with_event(Order(id=2)))
+    session.commit()
+
+
+def merge_a_child(session):
+    session.merge(Line(order=_with_event(Order(id=2))))
+    session.commit()
+
+
+def save_in_bulk(session):
+    session.bulk_save_objects([_with_event(Order(id=2))])
+    session.commit()
+
+
+def commit_the_connection(session):
+    with session.bind.begin() as connection, orm.Session(connection) as joined:
+        _add_line(joined)
+        joined.flush()
+
+
 def release_a_savepoint(session):
+    session.execute(sa.insert(Line))  # SQLite's driver begins only before a write
     with session.begin_nested():
         _add_line(session)
     session.commit()
@@ -79,21 +101,13 @@ def use_a_connection(session):
         change_children(joined)
 
 
-def commit_while_the_pool_is_taken(session):
-    """Another thread may take the connection as soon as the session has released it."""
+def use_the_only_connection(session):
     engine = sa.create_engine(session.bind.url, pool_size=1, max_overflow=0, pool_timeout=0.1)
-    taken = []
-
-    def take_connection(_session, transaction):
-        if transaction.parent is None:
-            taken.append(engine.connect())
-
-    with orm.Session(engine) as limited:
-        sa.event.listen(limited, "after_transaction_end", take_connection)
-        _add_line(limited)
-        limited.commit()
-    taken.pop().close()
-    engine.dispose()
+    try:
+        with orm.Session(engine) as limited:
+            change_children(limited)
+    finally:
+        engine.dispose()
 
 
 def collect_in_a_listener(session):
@@ -138,11 +152,21 @@ def roll_back_the_savepoint_of_a_fixture(session):
         connection.execute(sa.insert(Line))  # as above
         savepoint = connection.begin_nested()
         with orm.Session(connection) as joined:
+            with connection.begin_nested():
+                change_children(joined)
             change_children(joined)
         savepoint.rollback()
 
 
-def seed_in_a_revision(session):
+def roll_back_only_a_later_savepoint(session):
+    with session.bind.begin() as connection:
+        connection.execute(sa.insert(Line))  # as above
+        with connection.begin_nested(), orm.Session(connection) as joined:
+            change_children(joined)
+        connection.begin_nested().rollback()
+
+
+def seed_in_a_revision(session, **options):
     from alembic import op
     from alembic.migration import MigrationContext
     from alembic.operations import Operations
@@ -150,14 +174,13 @@ def seed_in_a_revision(session):
     with (
         session.bind.begin() as connection,
         Operations.context(MigrationContext.configure(connection)),
-        orm.Session(op.get_bind()) as joined,
+        orm.Session(op.get_bind(), **options) as joined,
     ):
         change_children(joined)
 
 
-def lose_events_after_a_revision(session):
-    seed_in_a_revision(session)
-    change_children(session)
+def opt_out_in_a_revision(session):
+    seed_in_a_revision(session, info={"pragmatic_ddd.handles_events": True})
 
 
 def take_control_of_a_transaction(session):
@@ -167,11 +190,11 @@ def take_control_of_a_transaction(session):
             change_children(joined)
 
 
-def take_the_events(session):
+def take_the_events_first(session):
     order = _add_line(session)
+    session.flush()
+    order.triggered_events.drain()
     session.commit()
-    session.close()
-    order.clear_work_unit_state()
 
 
 def opt_out(session):
@@ -210,26 +233,6 @@ def fail_the_check(session):
     assert session.scalar(count_lines) == lines_before + 2
 
 
-def print_deferred_survivors():
-    """Commit 100 aggregates whose deferred events refer to them."""
-    engine = sa.create_engine("sqlite://")
-    Base.metadata.create_all(engine)
-    outbox_message.create(engine)
-    alive = weakref.WeakValueDictionary()
-
-    def commit(order):
-        order.collect_event_later(lambda: Changed(aggregate_id=str(order.id)))
-        with orm.Session(engine) as session, session.begin():
-            session.add(order)
-        alive[id(order)] = order
-
-    for _ in range(100):
-        commit(Order())
-    engine.dispose()
-    gc.collect()
-    print(len(alive))
-
-
 def print_import_count_of_an_event():
     order = Order(id=1)
     with orm.Session() as session:
@@ -240,7 +243,7 @@ def print_import_count_of_an_event():
 
 
 def print_outcomes(url, script_names):
-    """Run each script on its own engine. Then hold an aggregate with events until the exit."""
+    """Run each script on its own engine. The first engine is older than the outbox table."""
     log = logging.handlers.BufferingHandler(100)
     logging.getLogger().addHandler(log)
     look_ups = []
@@ -250,31 +253,36 @@ def print_outcomes(url, script_names):
         if any(word in statement for word in ("pg_class", "sqlite_master")):
             look_ups.append(statement)
 
-    def outcome_of(script):
+    def count_rows(engine):
+        with orm.Session(engine) as session:
+            return [session.query(mapped).count() for mapped in (Order, Line)]
+
+    def outcome_of(script, engine):
         log.flush()
         look_ups.clear()
-        engine = sa.create_engine(url)
-        with orm.Session(engine) as session:
-            script(session)
+        rows_before = count_rows(engine)
+        error = None
+        try:
+            with orm.Session(engine) as session:
+                script(session)
+        except UnitOfWorkError as raised:
+            error = str(raised)
+        has_stored = count_rows(engine) != rows_before
         engine.dispose()
-        gc.collect()
-        codes = [record.pragmatic_ddd_code for record in log.buffer]
-        return {"codes": codes, "look_ups": len(look_ups)}
+        return {
+            "error": error,
+            "has_stored": has_stored,
+            "logged": len(log.buffer),
+            "look_ups": len(look_ups),
+        }
 
     engine = sa.create_engine(url)
     Base.metadata.create_all(engine)
     with engine.begin() as connection:
         connection.execute(sa.insert(Order).values(id=1))
-    outcomes = {"without_table": outcome_of(change_children)}
+    outcomes = {"without_table": outcome_of(change_children, engine)}
     outbox_message.create(engine)
-    outcomes |= {name: outcome_of(globals()[name]) for name in script_names}
+    outcomes["after_a_migration"] = outcome_of(change_children, engine)
+    for name in script_names:
+        outcomes[name] = outcome_of(globals()[name], sa.create_engine(url))
     print(json.dumps(outcomes))
-
-    logging.getLogger().addHandler(logging.StreamHandler())
-    with orm.Session(engine) as session:
-        _held.append(_add_line(session))
-        session.commit()
-    engine.dispose()
-
-
-_held = []
