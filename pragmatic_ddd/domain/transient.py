@@ -1,4 +1,4 @@
-"""Attributes of a mapped class that have no column, and the warning about them.
+"""Attributes of a mapped class that have no column, and how to store them.
 
 A class lists those that it omits on purpose in ``__transient__``. Unlike a field option, such a
 name works with attrs, dataclasses, declarative classes and SQLModel, and needs no import.
@@ -8,11 +8,8 @@ from types import MemberDescriptorType
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
-from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd._orm import PROXY_PREFIX, STATE_PREFIX, is_mapped, mapped_columns
 from pragmatic_ddd.domain.model import InstanceDefault
-
-_misuse = MisuseLog(__name__)
 
 _mapping_fixes: "WeakKeyDictionary[type, dict[str, str]]" = WeakKeyDictionary()
 
@@ -31,32 +28,21 @@ class UnmappedField(NamedTuple):
     @property
     def fix(self) -> str:
         """How to store the attribute, or to declare that it is not stored."""
-        if self.is_reported_by_mapping:
-            return _fixes_of_mapping(self.owner)[self.name]
+        if fix := _mapping_fixes.get(self.owner, {}).get(self.name):
+            return fix
         public_name = self.name.lstrip("_")
         mapping = "map it to a column, and add that in a migration"
         if public_name in mapped_columns(self.owner):
             mapping = f'map it, as in properties={{"{self.name}": table.c.{public_name}}}'
         return f'{mapping}; if it need not be stored, declare __transient__ = ("{self.name}",)'
 
-    @property
-    def is_reported_by_mapping(self) -> bool:
-        """Whether ``warn_with`` was called."""
-        return self.name in _fixes_of_mapping(self.owner)
+    def set_fix(self, fix: str) -> None:
+        """Replace the fix with one for the function that has mapped the class."""
+        _mapping_fixes.setdefault(self.owner, {})[self.name] = fix
 
-    def warn_with(self, fix: str) -> None:
-        """Log the problem with the fix for the function that has mapped the class, and keep it."""
-        _fixes_of_mapping(self.owner)[self.name] = fix
-        self.warn_once()
-
-    def warn(self) -> None:
-        """Log the problem and its fix."""
-        _misuse.once("unmapped-field", self, every=0).warn("%s: %s", self.problem, self.fix)
-
-    def warn_once(self) -> None:
-        """Log the problem, unless this process has already done so."""
-        if not _misuse.has_logged("unmapped-field", self):
-            self.warn()
+    def error(self) -> TypeError:
+        """Return the error for an object that has a value in this attribute."""
+        return TypeError(f"{self.problem}: {self.fix}")
 
 
 def is_unmapped(cls: type, name: str) -> bool:
@@ -70,13 +56,13 @@ def is_unmapped(cls: type, name: str) -> bool:
     return not is_descriptor and name not in transient_names(cls)
 
 
-def warn_if_unmapped(instance: object, **values: object) -> None:
-    """Log those of the values, other than ``None``, that a mapped class has no column for."""
+def check_mapped(instance: object, **values: object) -> None:
+    """Raise ``TypeError`` for a value, other than ``None``, that a mapped class cannot store."""
     cls = type(instance)
     if is_mapped(cls):
         for name, value in values.items():
             if value is not None and is_unmapped(cls, name):
-                UnmappedField(cls, name).warn_once()
+                raise UnmappedField(cls, name).error()
 
 
 def transient_names(cls: type) -> set[str]:
@@ -95,7 +81,3 @@ def mangled(owner: type, name: str) -> str:
     """Return the attribute that ``self.__name`` means in a class's methods."""
     is_private = name.startswith("__") and not name.endswith("__")
     return f"_{owner.__name__.lstrip('_')}{name}" if is_private else name
-
-
-def _fixes_of_mapping(owner: type) -> dict[str, str]:
-    return _mapping_fixes.setdefault(owner, {})

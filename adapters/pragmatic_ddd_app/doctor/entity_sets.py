@@ -1,11 +1,5 @@
-"""Notes the mapped sets that cannot find a member once a flush has generated its id.
+"""Notes the mapped sets that reject a new member, unless it gets its id before a flush."""
 
-The hash of an entity follows its id. Rehashing the set would break working programs: after
-``tasks |= wanted`` and a flush, ``tasks &= wanted`` would delete the new tasks, because ``wanted``
-still has their old hashes.
-"""
-
-import inspect
 from collections.abc import Iterable, Iterator
 from typing import Any
 
@@ -13,44 +7,36 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Mapper
 
 from pragmatic_ddd.application.diagnosis import Note
-from pragmatic_ddd.domain import Entity
-from pragmatic_ddd_sqlalchemy.session.structure.children import (
-    Relationship,
-    declared_relationships,
-    registry_mappers,
+from pragmatic_ddd_sqlalchemy.session.structure.entity_sets import (
+    hash_follows_id,
+    set_fix,
+    stored_sets,
 )
-from pragmatic_ddd_sqlalchemy.session.structure.unmapped_fields import declared_target
+from pragmatic_ddd_sqlalchemy.session.structure.unmapped_fields import (
+    declared_target,
+    with_children,
+)
 
 
 def entity_set_notes(roots: Iterable[Mapper[Any]]) -> Iterator[Note]:
-    """Name each such set in the registries of some roots, without configuring their mappers."""
+    """Name each such set of some roots and their children, without configuring their mappers."""
     sets = {
         relationship
-        for root in roots
-        for mapper in registry_mappers(root)
-        for relationship in filter(_is_stored_set, declared_relationships(mapper))
+        for mapper in with_children(roots, only_certain=False)
+        for relationship in stored_sets(mapper)
     }
     for relationship in sorted(sets, key=str):
         member = declared_target(relationship)
         if member is not None and _hash_may_change(member):
-            name = member.class_.__name__
             yield Note(
-                f"{relationship} is a set, which no longer finds or discards a new {name} once a "
-                "flush has generated its id",
-                "use a list, assign the id in the constructor, or write "
-                f"__hash__ = object.__hash__ and __eq__ = object.__eq__ in {name}",
+                f"{relationship} is a set, so adding a {member.class_.__name__} raises an error "
+                "if its id is left to the flush",
+                set_fix(member.class_),
             )
 
 
-def _is_stored_set(relationship: Relationship) -> bool:
-    collection = relationship.collection_class
-    is_set = isinstance(collection, type) and issubclass(collection, set)
-    return is_set and not relationship.viewonly
-
-
 def _hash_may_change(member: Mapper[Any]) -> bool:
-    follows_id = inspect.getattr_static(member.class_, "__hash__") is Entity.__hash__
-    return follows_id and any(map(_is_generated, member.primary_key))
+    return hash_follows_id(member.class_) and any(map(_is_generated, member.primary_key))
 
 
 def _is_generated(column: object) -> bool:

@@ -71,7 +71,7 @@ def configure_for_notes(roots: Iterable[Mapper[Any]]) -> None:
             if not mapper.configured
             for relationship in declared_relationships(mapper)
         ]
-        if not invariants_of(cls) or not all(map(declared_target, relationships)):
+        if not all(map(declared_target, relationships)):
             continue
         try:
             root.registry.configure(cascade=True)

@@ -47,14 +47,21 @@ class ChildField:
         return orm.relationship(child, cascade="all, delete-orphan", lazy="selectin", **options)
 
     def listen(self) -> None:
-        """Store the order of a list that is assigned to the mapped field."""
+        """Store the order of a list that is assigned to the mapped field, or check it."""
         list_class = self.list_class
-        if list_class is not None:
+        if list_class is KeyOrderedChildList:
+            # At the flush, because a list can be out of order between two steps of a change.
+            add_listener(self.parent, "before_insert", self._check_order)
+            add_listener(self.parent, "before_update", self._check_order)
+        elif list_class is not None:
             add_listener(
                 getattr(self.parent, self.name),
                 "bulk_replace",
                 lambda _parent, children, _initiator: list_class.store_order(children),
             )
+
+    def _check_order(self, _mapper: object, _connection: object, parent: object) -> None:
+        KeyOrderedChildList.check_order(str(self), vars(parent).get(self.name, ()))
 
 
 def child_class_of(

@@ -83,7 +83,7 @@ class ValueLayout:
                 part.check_constructors(getattr(value, field))
         if self._needs_check:
             fields = {field: getattr(value, field) for field in self.parts}
-            if problem := check_constructor(self.kind, fields, self._changes, rejects=True):
+            if problem := check_constructor(self.kind, fields, self._changes):
                 place = f"{self.path}.{problem.field}".removesuffix(".")
                 raise ValueError(f"{place}: {problem.reason}") from problem.cause
 

@@ -235,12 +235,12 @@ def test_an_attribute_without_a_column_is_reported(app):
         store(app, voucher)
 
 
-def test_changes_that_cause_no_write_are_reported(app):
+def test_an_attribute_that_other_code_attaches_is_reported(app):
     store(app, Product(id=1, details={}))
-    message = r"details is \{'new': 1\}.*\n.*note is 'fragile', but would be missing after loading"
+    message = r"^Product\.note is 'fragile', but would be missing after loading[^\n]*$"
     with fails(app, message), app.session() as session, session.begin():
         product = session.get(Product, 1)
-        product.details["new"] = 1  # a plain session tracks only aggregates with events
+        product.details["new"] = 1  # this one is stored
         product.note = "fragile"
 
 

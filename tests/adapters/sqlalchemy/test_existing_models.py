@@ -60,6 +60,7 @@ outbox_message = outbox_table(Base.metadata)
 
 class Declarative(Base, Versioned, AggregateRoot, name="existing"):
     __tablename__ = "declarative"
+    __transient__ = ("is_deleted",)
     __mapper_args__: ClassVar = {"polymorphic_on": "kind", "polymorphic_identity": "base"}
     id: Mapped[int] = mapped_column(primary_key=True)
     name: Mapped[str]
@@ -84,7 +85,8 @@ class OwnColumn(Abstract, name="existing.own"):
     __tablename__ = "own_column"
     id: Mapped[int] = mapped_column(primary_key=True)
     name: Mapped[str]
-    version: Mapped[int] = mapped_column("revision", sa.BigInteger)
+    version: Mapped[int] = mapped_column("revision", sa.BigInteger, default=1)
+    __mapper_args__: ClassVar = {"version_id_col": version}
 
 
 class Dataclass(DataclassBase, Versioned, AggregateRoot, name="existing.dataclass"):
@@ -373,6 +375,7 @@ def test_a_sqlmodel_table_has_only_the_columns_that_it_declares():
         created_at: dt.datetime = NOON
 
     class Coupon(Timestamps, AggregateRoot, table=True):
+        __transient__ = ("updated_by", "is_deleted")
         code: str = sqlmodel.Field(primary_key=True)
         updated_at: dt.datetime
 
@@ -474,6 +477,37 @@ def a_document(**attributes):
 def test_versioned_does_not_take_over_business_data(attribute, column):
     with pytest.raises(TypeError, match=r'Versioned .* mapped_column\("lock_version"\)'):
         a_document(**{attribute: column})
+
+
+def test_versioned_does_not_take_over_a_declared_integer():
+    class Numbered:
+        version: Mapped[int]
+
+    class Models(sqlmodel.SQLModel, registry=orm.registry()):
+        pass
+
+    message = r"Versioned would overwrite \w+\.version, which the class declares"
+    for column in (mapped_column(sa.Integer), sa.Column("release", sa.Integer)):
+        with pytest.raises(TypeError, match=message):
+            a_document(version=column)
+    with pytest.raises(TypeError, match=message):
+
+        class WithMixin(orm.declarative_base(), Numbered, Versioned, AggregateRoot):
+            __tablename__ = "with_mixin"
+            id: Mapped[int] = mapped_column(primary_key=True)
+
+    with pytest.raises(TypeError, match=message):
+
+        class WithField(Models, Versioned, AggregateRoot, table=True):
+            id: int = sqlmodel.Field(primary_key=True)
+            version: int = 1
+
+
+def test_a_declared_counter_is_named_as_the_version_column():
+    column = mapped_column(sa.Integer)
+    document = a_document(version=column, __mapper_args__={"version_id_col": column})
+
+    assert sa.inspect(document).version_id_col is document.__table__.c.version
 
 
 def test_a_business_column_named_version_can_stay():

@@ -27,7 +27,7 @@ class MySqlUserColumns(IUserColumns):
         return True
 
     def rounding(self, column: sa.Column[Any], dialect: sa.Dialect) -> Rounding | None:
-        type_name = column.type.compile(dialect)
+        type_name = column.type.compile(dialect).split()[0]  # without UNSIGNED
         if type_name not in _ROUNDED_TYPES:
             return None
         precision, better_type = _ROUNDED_TYPES[type_name]

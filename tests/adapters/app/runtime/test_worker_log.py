@@ -68,11 +68,11 @@ def test_the_commands_log_shows_the_code_of_a_warning(capsys, monkeypatch):
         patch.setattr(logging.root, "level", logging.root.level)
         set_up_logging()
 
-        MisuseLog(logger.name).once("rounded-number").warn("%s was rounded", "a total")
+        MisuseLog(logger.name).once("unmapped-field").warn("%s is not mapped", "a total")
         logger.warning("the database is unavailable")
 
     misuse, outage = capsys.readouterr().err.splitlines()
-    assert misuse.endswith(": a total was rounded [rounded-number]")
+    assert misuse.endswith(": a total is not mapped [unmapped-field]")
     assert outage.endswith(": the database is unavailable")
 
 

@@ -1,6 +1,7 @@
 """Attributes without an annotation, which a constructor or a class method assigns."""
 
 import enum
+import re
 
 import pytest
 import sqlalchemy as sa
@@ -94,7 +95,16 @@ def test_one_without_a_column_is_reported_once_with_a_fix_for_map_aggregate(key,
     assert sum(f"add the column orders.{key};" in finding for finding in findings) == 1
 
 
-def test_a_field_keeps_its_column(caplog):
+def test_one_without_a_column_is_rejected_if_it_has_a_value():
+    account = account_class()
+    accounts = accounts_without("branch", "former")
+    map_aggregate(account, accounts)
+
+    with pytest.raises(TypeError, match=r"Account\._branch is not mapped.*column orders\.branch;"):
+        round_trip(account.open("Ann"), accounts)
+
+
+def test_a_field_keeps_its_column():
     class Order(AggregateRoot, name="mapping.order"):
         def __init__(self):
             self.id = 1
@@ -104,11 +114,14 @@ def test_a_field_keeps_its_column(caplog):
     orders = orders_with(note=sa.Text)
     map_aggregate(Order, orders)
 
-    assert round_trip(Order(), orders).note == "stored"
-    assert "Order.note and Order._note both need orders.note" in caplog.text
+    with pytest.raises(TypeError, match=r"Order\.note and Order\._note both need orders\.note"):
+        round_trip(Order(), orders)
+    order = Order()
+    del order._note
+    assert round_trip(order, orders).note == "stored"
 
 
-def test_a_private_position_leaves_the_order_of_the_list_alone(caplog):
+def test_a_private_position_leaves_the_order_of_the_list_alone():
     class Step(Entity):
         def __init__(self, position):
             self._id = 10 - position
@@ -125,14 +138,16 @@ def test_a_private_position_leaves_the_order_of_the_list_alone(caplog):
     steps = table("steps", orders.metadata, owner=sa.ForeignKey(orders.c.id), position=sa.Integer)
     map_aggregate(Order, orders, children={Step: steps})
 
-    loaded = round_trip(Order(id=1, steps=[Step(5), Step(2)]), orders)
+    message = "the order of Order.steps and Step._position both need steps.position"
+    with pytest.raises(TypeError, match=re.escape(message)):
+        round_trip(Order(id=1, steps=[Step(5), Step(2)]), orders)
+    order = Order(id=1, steps=[Step(5), Step(2)])
+    for step in order.steps:
+        del step._position
+    assert [step.id for step in round_trip(order, orders).steps] == [5, 8]
 
-    assert [step.id for step in loaded.steps] == [5, 8]
-    (warning,) = caplog.messages
-    assert "the order of Order.steps and Step._position both need steps.position" in warning
 
-
-def test_an_assignment_outside_the_class_is_reported_if_it_leaves_a_column_empty(caplog):
+def test_an_assignment_outside_the_class_is_rejected_if_it_leaves_a_column_empty():
     class Order(AggregateRoot, name="mapping.order"):
         pass
 
@@ -142,11 +157,8 @@ def test_an_assignment_outside_the_class_is_reported_if_it_leaves_a_column_empty
     order = Order(id=1)
     order._owner = "Ann"
 
-    round_trip(order, orders)
-
-    (warning,) = caplog.messages
-    assert "Order._owner is not mapped" in warning
-    assert "annotate it in the class body" in warning
+    with pytest.raises(TypeError, match=r"Order\._owner is not mapped.*annotate it in the class"):
+        round_trip(order, orders)
 
 
 def test_a_column_keeps_its_public_name_for_statements_and_audit_methods():
@@ -173,12 +185,13 @@ def test_a_column_keeps_its_public_name_for_statements_and_audit_methods():
     assert {"owner", "is_deleted"} <= set(sa.inspect(Order).column_attrs.keys())
 
 
-def test_the_source_shows_children_and_value_objects(caplog):
+def test_the_source_shows_children_and_value_objects():
     class Step(Entity):
         pass
 
     class Order(AggregateRoot, name="mapping.order"):
         __transient__ = ("_first",)
+        _current = None
 
         def __init__(self, contact: Contact):
             self._contact = contact
@@ -201,11 +214,13 @@ def test_the_source_shows_children_and_value_objects(caplog):
     assert (loaded._contact, loaded._steps) == (Contact(phone="1"), [Step(id=1)])
     loaded.forget()
     assert loaded.contact_phone is None
-    (warning,) = caplog.messages
-    assert "Order._steps and Order._current both hold Step" in warning
+    order = Order(Contact(phone="1"))
+    order._current = Step(id=2)
+    with pytest.raises(TypeError, match=r"Order\._steps and Order\._current both hold Step"):
+        round_trip(order, orders)
 
 
-def test_a_column_that_would_load_another_type_is_reported(caplog):
+def test_a_column_that_would_load_another_type_is_rejected():
     class Order(AggregateRoot, name="mapping.order"):
         def __init__(self):
             self._seats: dict[int, str] = {}
@@ -214,7 +229,10 @@ def test_a_column_that_would_load_another_type_is_reported(caplog):
         def open(self):
             self.status = Status.OPEN
 
-    map_aggregate(Order, orders_with(seats=sa.JSON, tags=sa.JSON, status=sa.Text))
-
-    for fix in ("EnumValueType(Status)", "codec(dict[int, str])", "codec(set)"):
-        assert sum(fix in message for message in caplog.messages) == 1
+    for columns, fix in [
+        ({"status": sa.Text}, "EnumValueType(Status)"),
+        ({"status": EnumValueType(Status), "seats": sa.JSON}, "codec(dict[int, str])"),
+        ({"status": EnumValueType(Status), "tags": sa.JSON}, "codec(set)"),
+    ]:
+        with pytest.raises(TypeError, match=re.escape(fix)):
+            map_aggregate(Order, orders_with(**columns))

@@ -18,7 +18,6 @@ from pragmatic_ddd import AggregateRoot, DomainError, Entity, check_invariants, 
 from pragmatic_ddd_orjson import ValueCodecs
 from pragmatic_ddd_sqlalchemy import ValueObjectType, map_aggregate
 from pragmatic_ddd_sqlalchemy.column_types import ExactDecimalType, UtcInstantType
-from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
 from tests.adapters.sqlalchemy.mapping.tours import (
     Contact,
     Currency,
@@ -216,14 +215,13 @@ def test_a_matching_column_type_is_accepted(annotation, column_type, value, capl
     assert not caplog.text
 
 
-def test_a_column_that_drops_a_time_zone_is_reported(caplog):
+def test_a_column_that_drops_a_time_zone_rejects_a_local_time():
     root = root_with(due=dt.datetime)
     orders = orders_with(due=sa.DateTime(timezone=True))
     map_aggregate(root, orders)
 
-    round_trip(root(id=1, due=dt.datetime.now(dt.UTC)), orders)
-
-    assert "orders.due does not store the time zone of Order.due" in caplog.text
+    with pytest.raises(ValueError, match=r"orders\.due does not store a time zone"):
+        round_trip(root(id=1, due=dt.datetime.fromisoformat("2030-05-01T22:00+08:00")), orders)
 
 
 def test_the_fields_of_a_dataclass_with_slots_are_stored():
@@ -242,6 +240,7 @@ def test_the_fields_of_a_dataclass_with_slots_are_stored():
 
 def test_a_soft_deletion_without_a_column_does_not_suspend_invariants():
     class Order(AggregateRoot, name="mapping.order"):
+        __transient__ = ("is_deleted",)
         size: int
 
         @invariant("too large")
@@ -344,19 +343,22 @@ def test_a_private_id_field_is_named_as_a_limit():
         root_with(_id=int)
 
 
-@pytest.mark.parametrize(
-    ("default", "warns"), [({}, True), ({"version": 1}, True), ({"version": 0}, False)]
-)
-def test_a_redeclared_version_needs_the_default_zero(default, warns, caplog):
-    misuse.logged_at.clear()
-    members = {"__annotations__": {"version": int}, **default}
-    map_aggregate(type("Document", (AggregateRoot,), members), orders_with())
+@pytest.mark.parametrize("default", [{}, {"version": 1}])
+def test_a_redeclared_version_needs_the_default_zero(default):
+    def document(**members):
+        return type("Document", (AggregateRoot,), {"__annotations__": {"version": int}, **members})
 
-    assert ("Document redeclares version" in caplog.text) is warns
+    rejected = document(**default)
+    with pytest.raises(TypeError, match="Document redeclares version"):
+        map_aggregate(rejected, orders_with())
+
+    assert sa.inspect(rejected, raiseerr=False) is None
+    map_aggregate(document(version=0), orders_with())
 
 
-def test_a_codec_for_another_collection_is_reported(caplog):
+def test_a_codec_for_another_collection_is_rejected():
     fees = ValueObjectType(ValueCodecs().codec(tuple[Money, ...]))
-    map_aggregate(root_with(fees=list[Money]), orders_with(fees=fees))
+    message = "Order.fees is annotated as list[Money], but orders.fees stores only"
 
-    assert "Order.fees is annotated as list[Money], but orders.fees stores only" in caplog.text
+    with pytest.raises(TypeError, match=re.escape(message)):
+        map_aggregate(root_with(fees=list[Money]), orders_with(fees=fees))

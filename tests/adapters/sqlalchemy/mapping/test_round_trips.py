@@ -20,7 +20,6 @@ from pragmatic_ddd.errors import ConcurrencyError
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_sqlalchemy import map_aggregate
 from pragmatic_ddd_sqlalchemy.column_types import EnumValueType, ExactDecimalType, IdType
-from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
 from tests.adapters.sqlalchemy.mapping.tours import (
     Cancelled,
     Contact,
@@ -34,7 +33,6 @@ from tests.adapters.sqlalchemy.mapping.tours import (
     Visit,
 )
 from tests.support.durable.service import on_every_database, rows
-from tests.support.warning_codes import warning_codes
 
 _ASYNC_DRIVERS = {"sqlite": "aiosqlite", "postgresql": "asyncpg", "mysql": "aiomysql"}
 PRICE = Money(amount=Decimal("99.50"), currency=Currency.EUR)
@@ -258,13 +256,26 @@ def test_a_child_moves_to_another_parent(app, tour, removes_first):
 @pytest.mark.parametrize(
     "reorder", [lambda visits: visits.reverse(), lambda visits: visits.append(visits.pop(0))]
 )
-def test_reordering_without_a_position_column_warns(tour, caplog, reorder):
-    misuse.logged_at.clear()
-    tour.stops[0].visits.insert(2, Visit(sight="zoo"))
-    assert caplog.text == ""
+def test_reordering_without_a_position_column_is_rejected(app, tour, reorder):
+    with app.unit_of_work() as work:
+        visits = work.get(Tour, tour.id).stops[0].visits
+        visits.insert(2, Visit(sight="zoo"))
+        work.session.flush()
+        reorder(visits)
+        with pytest.raises(ValueError, match=r"the order of Stop\._visits is not stored"):
+            work.commit()
 
-    reorder(tour.stops[0].visits)
-    assert warning_codes(caplog) == ["child-order-not-stored"]
+    assert [visit.sight for visit in reload(app, tour).stops[0].visits] == ["tower", "park"]
+
+
+def test_a_list_without_a_position_column_can_be_out_of_order_until_the_flush(app, tour):
+    with app.unit_of_work() as work:
+        visits = work.get(Tour, tour.id).stops[0].visits
+        visits.reverse()
+        visits.sort(key=lambda visit: visit.id)
+        work.commit()
+
+    assert [visit.sight for visit in reload(app, tour).stops[0].visits] == ["tower", "park"]
 
 
 @pytest.mark.parametrize("is_flushed", [False, True])

@@ -77,7 +77,7 @@ def test_a_class_instead_of_its_codec_is_rejected_with_the_fix():
 
 @on_every_database
 @pytest.mark.filterwarnings("ignore:Dialect sqlite.*Decimal")
-def test_exactly_the_columns_that_round_a_number_warn(database, caplog):
+def test_exactly_the_columns_that_round_a_number_are_rejected(database):
     types = {"fee": sa.Numeric, "tax": sa.Numeric(9, 2), "east": sa.Float, "north": sa.Double}
     values = {"fee": Decimal("2.5"), "tax": Decimal("2.5"), "east": 1234567.89, "north": 1234567.89}
     root = root_with(fee=Decimal, tax=Decimal, east=float, north=float)
@@ -85,13 +85,17 @@ def test_exactly_the_columns_that_round_a_number_warn(database, caplog):
     map_aggregate(root, numbers)
     numbers.create(database)
 
+    rejected = []
     with orm.Session(database) as session:
-        session.add(root(id=1, **values))
-        session.flush()
+        session.execute(sa.insert(numbers).values(id=2, version=1, **values))
         stored = session.execute(sa.select(numbers)).mappings().one()
+        session.add(root(id=1, **values))
+        try:
+            session.flush()
+        except TypeError as error:
+            rejected = re.findall(r"numbers\.(\w+) is declared as", str(error))
 
-    rounded = [name for name in values if stored[name] != values[name]]
-    assert re.findall(r"numbers\.(\w+) is declared as", caplog.text) == rounded
+    assert rejected == [name for name in values if stored[name] != values[name]]
 
 
 def test_a_hand_written_mapping_rejects_an_invariant_of_a_value_object():

@@ -1,4 +1,4 @@
-"""A saga stores what its methods change, or warns that it cannot."""
+"""A saga stores what its methods change, or reports that it cannot."""
 
 import dataclasses
 import datetime as dt
@@ -15,6 +15,7 @@ from sqlalchemy.ext.associationproxy import association_proxy
 from sqlalchemy.ext.mutable import MutableDict, MutableList
 
 from pragmatic_ddd import Saga, handles, starts_with
+from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_app import Retry
 from pragmatic_ddd_sqlalchemy import ExactDecimalType, Versioned
 from tests.support.durable.service import on_every_database, rows
@@ -144,8 +145,10 @@ class Tour(Base, Versioned, Saga, name="state.tour"):
         self.tally.count += 1
         self.tally.callback = lambda: None
 
-    def change_what_cannot_be_stored(self):
+    def set_an_unmapped_attribute(self):
         self.legs[0].visited = True
+
+    def change_a_composite_and_its_column(self):
         self.position = Position(5, 5)
         self.position.x += 1
         self.x += 10
@@ -225,10 +228,25 @@ def test_values_that_equality_or_pickle_cannot_compare_are_stored(run):
     assert tour.tally.count == 1
 
 
-def test_a_change_that_cannot_be_stored_is_logged_once(run, caplog):
-    run("change_what_cannot_be_stored", "change_what_cannot_be_stored")
-    assert caplog.text.count("Leg.visited is not mapped") == 1
-    assert caplog.text.count("Tour.position differs from its column x") == 1
+@pytest.mark.parametrize(
+    ("method", "message"),
+    [
+        ("set_an_unmapped_attribute", "Leg.visited is not mapped"),
+        ("change_a_composite_and_its_column", "Tour.position and its column x were changed"),
+    ],
+)
+def test_a_change_that_cannot_be_stored_fails_its_event(
+    new_engine, database, tables, method, message
+):
+    app = a_saga_app(new_engine(), sagas=[])
+    app.saga(Tour, retry=Retry(attempts=1))
+    send(app, Begun, "")
+    send(app, Moved, method)
+    with app:
+        idle(app)
+
+    ((error,),) = rows(database, "SELECT last_error FROM durable_delivery WHERE status <> 'DONE'")
+    assert message in error
 
 
 def test_unmapped_fields_are_reported_at_the_start_and_by_the_checks(new_engine, caplog):
@@ -241,7 +259,7 @@ def test_unmapped_fields_are_reported_at_the_start_and_by_the_checks(new_engine,
 
 
 @on_every_database
-def test_exactly_the_columns_that_round_an_amount_are_reported(new_engine, caplog):
+def test_exactly_the_columns_that_round_an_amount_are_rejected(new_engine):
     amount = Decimal("12345.67")
     columns = ["decimal", "double", "exact", "scaled", "single", "variant"]
 
@@ -263,17 +281,21 @@ def test_exactly_the_columns_that_round_an_amount_are_reported(new_engine, caplo
     app = a_saga_app(new_engine(), sagas=[])
     app.saga(Amounts)
     Amounts.metadata.create_all(app.engine)
-    send(app, Begun, "")
-    with app:
-        idle(app)
-        findings = [finding for result in app.run_checks() for finding in result.findings]
-    with app.engine.connect() as connection:
+    findings = [finding for result in app.run_checks() for finding in result.findings]
+    errors = ()
+    try:
+        app.start()
+    except ConfigurationError as error:
+        errors = error.problems
+    app.shutdown()
+    with app.engine.begin() as connection:
+        connection.execute(sa.insert(Amounts).values(id="k", **dict.fromkeys(columns, amount)))
         stored = connection.execute(sa.select(Amounts.__table__)).mappings().one()
 
     rounded = [name for name in columns if Decimal(str(stored[name])) != amount]
-    for messages in (caplog.messages, [finding.problem for finding in findings]):
+    for messages in (errors, [finding.problem for finding in findings]):
         text = " ".join(messages)
-        assert [name for name in columns if f"Amounts.{name} " in text] == rounded
+        assert [name for name in columns if f"amounts.{name} " in text] == rounded
 
 
 @pytest.mark.parametrize(("id_type", "key"), [(HexUuid, uuid.UUID(int=7)), (PaddedNumber, 7)])

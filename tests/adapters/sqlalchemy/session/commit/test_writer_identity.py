@@ -245,36 +245,65 @@ def test_event_places_cover_a_subclass_with_its_own_name(model, caplog):
     assert not caplog.records
 
 
-@pytest.mark.parametrize(("name", "warnings"), [(None, 1), ("gift", 0)])
-def test_separate_tables_with_one_name_are_reported(model, caplog, name, warnings):
+def with_concrete_subclass(model, name):
     order = model.declare("orders", id=key(), mapper_args={"version_id_col": None})
-    gift = model.declare("gifts", name=name, parent=order, id=key(), mapper_args={"concrete": True})
-    model.commit(gift(id="1"))
-
-    assert caplog.text.count("Gifts and Orders have separate tables") == warnings
-    assert len(caplog.records) == warnings
+    return model.declare("gifts", name=name, parent=order, id=key(), mapper_args={"concrete": True})
 
 
-def test_one_row_with_two_names_is_reported(model, caplog):
+def test_separate_tables_with_one_name_are_rejected(model):
+    gift = with_concrete_subclass(model, name=None)
+
+    with pytest.raises(TypeError, match="Gifts and Orders have separate tables"):
+        model.commit(gift(id="1"))
+
+
+def test_separate_tables_can_have_their_own_names(model, caplog):
+    model.commit(with_concrete_subclass(model, name="gift")(id="1"))
+
+    assert model.places_stored() == [("1", 1, 0)]
+    assert not caplog.records
+
+
+def test_one_row_with_two_names_is_rejected(model):
     order = model.declare("orders", id=key())
     gift = model.declare("gifts", name="gift", parent=order, id=key(sa.ForeignKey("orders.id")))
-    model.commit(gift(id="1"))
 
-    assert "Gifts and Orders can load the same row" in caplog.text
+    with pytest.raises(TypeError, match="Gifts and Orders can load the same row"):
+        model.commit(gift(id="1"))
 
 
-@pytest.mark.parametrize(("unique", "warnings"), [(["id"], 0), (["id", "number"], 1)])
-def test_an_id_that_is_not_the_primary_key_must_be_unique(model, caplog, unique, warnings):
-    order = model.declare(
+def with_surrogate_key(model, *unique):
+    return model.declare(
         "orders",
         number=key(sa.Integer),
         id=sa.Column(sa.String),
         __table_args__=(sa.UniqueConstraint(*unique),),
     )
+
+
+def test_an_id_that_is_not_the_primary_key_must_be_unique(model):
+    order = with_surrogate_key(model, "id", "number")
+
+    with pytest.raises(TypeError, match=r"Orders\.id is neither part of the primary key nor"):
+        model.commit(order(number=7, id="1"))
+
+
+def test_a_unique_id_beside_the_primary_key_names_events_but_is_not_searched(model):
+    order = with_surrogate_key(model, "id")
     model.commit(order(number=7, id="1"))
+    sessions = model.sessions()
+    with sessions.begin() as session:
+        session.add(order(number=1, id="another"))
 
     assert model.places_stored() == [("1", 1, 0)]
-    assert caplog.text.count("Orders.id is neither part of the primary key nor unique") == warnings
+    message = r"Orders\.id is not the primary key"
+    with db.SqlAlchemyUnitOfWork(sessions()) as work:
+        with pytest.raises(TypeError, match=message):
+            work.get(order, "1")
+        with pytest.raises(TypeError, match=message):
+            db.Repository(order, work.session).find_by_id("1")
+        assert work.session.scalars(sa.select(order).filter_by(id="1")).one().number == 7
+        assert work.session.get_one(order, 7).id == "1"
 
 
 def test_repr_shows_a_key_with_another_name(model):

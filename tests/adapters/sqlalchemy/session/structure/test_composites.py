@@ -1,4 +1,4 @@
-"""The warning about an optional composite must agree with what SQLAlchemy loads."""
+"""The error for an optional composite must agree with what SQLAlchemy loads."""
 
 import dataclasses
 import typing
@@ -7,8 +7,8 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy import orm
 
+from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_app import AggregateRoot, Application, Versioned
-from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
 
 
 @dataclasses.dataclass(frozen=True)
@@ -38,7 +38,7 @@ if hasattr(orm.composite(), "return_none_on"):
 
 
 @pytest.mark.parametrize(("annotation", "factory", "options"), _FORMS)
-def test_it_is_reported_if_it_is_never_none(annotation, factory, options, caplog):
+def test_it_is_rejected_if_it_is_never_none(annotation, factory, options):
     class Base(orm.DeclarativeBase):
         pass
 
@@ -49,20 +49,22 @@ def test_it_is_reported_if_it_is_never_none(annotation, factory, options, caplog
         city: orm.Mapped[str | None] = orm.mapped_column()
         address: annotation = orm.composite(*factory, "street", "city", **options)
 
-    misuse.logged_at.clear()
     engine = sa.create_engine("sqlite://")
     app = Application.service("shop", engine, metadata=Base.metadata, roles=[])
-    Order.__table__.create(engine)
-    with app.session() as session:
-        session.execute(sa.insert(Order).values(id=1, version=1))
-        is_wrong = (
-            session.get_one(Order, 1).address is not None and annotation != orm.Mapped[Address]
-        )
+    Base.metadata.create_all(engine)
+    with engine.begin() as connection:
+        connection.execute(sa.insert(Order).values(id=1, version=1))
+    with orm.Session(engine) as session:
+        address = session.scalar(sa.select(Order.address))
+    if address is not None and annotation != orm.Mapped[Address]:
+        with pytest.raises(ConfigurationError, match=r"Order\.address is optional"):
+            app.start()
+        with app.session() as session, pytest.raises(TypeError, match=r"address is optional"):
+            session.get(Order, 1)
+    else:
+        with app, app.session() as session:
+            assert session.get_one(Order, 1).address == address
     engine.dispose()
-
-    assert ["Order.address is optional" in message for message in caplog.messages] == [
-        True
-    ] * is_wrong
 
 
 def test_the_search_for_changes_skips_a_computed_discriminator():

@@ -1,7 +1,8 @@
-"""A field without a column is named, unless it is transient on purpose."""
+"""A field without a column is rejected or named, unless it is transient on purpose."""
 
 import datetime as dt
 import functools
+import unittest.mock
 from typing import ClassVar, Final
 
 import pytest
@@ -10,6 +11,7 @@ import sqlmodel
 from sqlalchemy import orm
 
 from pragmatic_ddd import Entity
+from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_app import AggregateRoot, Application, DomainEvent, Versioned
 
 NOW = dt.datetime(2026, 1, 1, tzinfo=dt.UTC)
@@ -49,8 +51,28 @@ def reported(new_engine, caplog):
     return start
 
 
+@pytest.fixture
+def app(base, new_engine):
+    return Application.service("shop", new_engine(), metadata=base.metadata, roles=[])
+
+
+def store(app, base, instance):
+    base.metadata.create_all(app.engine)
+    with app.session() as session, session.begin():
+        session.add(instance)
+
+
+def rejected_by_the_start(app):
+    """Return the fields for which the start fails, which must be the errors of ``doctor``."""
+    errors = [finding.problem for finding in app.diagnose() if finding.severity == "error"]
+    with pytest.raises(ConfigurationError) as raised:
+        app.start()
+    assert names_in(errors) == names_in(raised.value.problems)
+    return names_in(errors)
+
+
 @pytest.mark.parametrize("is_configured", [False, True])
-def test_imperative_roots_and_children(base, reported, caplog, is_configured):
+def test_imperative_roots_and_children(base, app, is_configured):
     class Room(Entity):
         beds: int
 
@@ -70,8 +92,87 @@ def test_imperative_roots_and_children(base, reported, caplog, is_configured):
     if is_configured:
         base.registry.configure()
 
-    assert reported(base.metadata) == ["Hotel._status", "Room.beds"]
-    assert 'properties={"_status": table.c.status}' in caplog.text
+    # Only configuring shows that a relationship without a delete cascade holds children.
+    assert rejected_by_the_start(app) == ["Hotel._status", *["Room.beds"] * is_configured]
+    with pytest.raises(TypeError, match=r'properties={"_status": table\.c\.status}'):
+        store(app, base, Hotel(id=1, rooms=[]))
+    with pytest.raises(TypeError, match=r"Room\.beds is not mapped"):
+        store(app, base, Room(id=1, beds=2))
+
+
+def test_a_field_of_a_dataclass_is_rejected_at_the_start(base, app):
+    class Hotel(orm.MappedAsDataclass, base, Versioned, AggregateRoot):
+        __tablename__ = "hotels"
+        __transient__ = ("quote",)
+        id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+        stars: int = 0
+        quote: int = 0
+
+    assert rejected_by_the_start(app) == ["Hotel.stars"]
+
+
+@pytest.mark.parametrize("is_in_child", [False, True])
+def test_a_value_without_a_column_fails_the_commit(base, app, is_in_child):
+    class Closable:
+        is_open: orm.Mapped[bool] = orm.mapped_column(default=True)
+        reason = None
+
+        def close(self, reason):
+            self.is_open = False
+            self.reason = reason
+
+    class Room(base, Closable):
+        __tablename__ = "rooms"
+        hotel_id = orm.mapped_column(sa.ForeignKey("hotels.id"))
+
+    class Hotel(base, Closable, Versioned, AggregateRoot):
+        __tablename__ = "hotels"
+        rooms = orm.relationship(Room)
+
+    cls = Room if is_in_child else Hotel
+
+    def close(reason, session: orm.Session):
+        session.get_one(cls, 1).close(reason)
+
+    store(app, base, Hotel(id=1, rooms=[Room(id=1)]))
+    with pytest.raises(TypeError, match=rf"{cls.__name__}\.reason is not mapped.*__transient__"):
+        app.execute(close, "flooded")
+    with app.session() as session:
+        assert session.get_one(cls, 1).is_open
+
+    app.execute(close, None)  # the default is what a load gives too
+
+
+def test_constants_caches_and_attached_attributes_do_not_fail_a_commit(base, app):
+    class Hotel(base, Versioned, AggregateRoot, pytest.MonkeyPatch):
+        __tablename__ = "hotels"
+        __transient__ = ("_quote",)
+        max_rooms: int = 50
+        guests: list[str] = []  # noqa: RUF012  # each instance gets a copy
+
+        @functools.cached_property
+        def rating(self):
+            return 5
+
+        @orm.reconstructor
+        def reset(self):
+            self.prices = {}
+
+        def quote(self):
+            self.is_quoting = True
+            self._quote = self.rating * self.max_rooms
+            del self.is_quoting
+
+    hotel = Hotel(id=1)
+    pytest.MonkeyPatch.__init__(hotel)  # an installed mixin sets its attributes
+    hotel.reset()
+    hotel.quote()
+    hotel.gateway = unittest.mock.Mock()
+    hotel.can_edit = True
+    store(app, base, hotel)
+
+    with app.session() as session:
+        assert session.get_one(Hotel, 1).max_rooms == 50
 
 
 @pytest.mark.parametrize("is_configured", [False, True])
@@ -123,7 +224,7 @@ def test_declarative_roots_and_children(base, reported, is_configured):
     ]
 
 
-def test_a_sqlmodel_class_is_quiet_until_it_uses_an_audit_field(base, reported, caplog):
+def test_a_sqlmodel_class_is_quiet_until_it_uses_an_audit_field(base, reported):
     class Model(sqlmodel.SQLModel, registry=base.registry):
         pass
 
@@ -133,11 +234,11 @@ def test_a_sqlmodel_class_is_quiet_until_it_uses_an_audit_field(base, reported, 
         _quote: int = 0
 
     assert reported(base.metadata) == []
-    Hotel(id=1).mark_deleted()
-    assert names_in(caplog.messages) == ["Hotel.is_deleted"]
+    with pytest.raises(TypeError, match=r"Hotel\.is_deleted is not mapped"):
+        Hotel(id=1).mark_deleted()
 
 
-def test_an_audit_field_is_reported_once_when_it_is_used(base, reported, caplog):
+def test_an_audit_field_is_rejected_when_it_is_used(base, reported):
     class Hotel(base, AggregateRoot):
         __tablename__ = "hotels"
         created_at: orm.Mapped[dt.datetime]
@@ -148,13 +249,15 @@ def test_an_audit_field_is_reported_once_when_it_is_used(base, reported, caplog)
     Unmapped(id=1).mark_deleted()
     Hotel().mark_created(NOW)
     assert reported(base.metadata) == []
-    for _ in range(2):
-        Hotel().mark_created(NOW, by="ann")
-        Hotel().mark_modified(NOW)
-    assert names_in(caplog.messages) == ["Hotel.created_by", "Hotel.updated_at"]
+    hotel = Hotel()
+    with pytest.raises(TypeError, match=r"Hotel\.created_by is not mapped"):
+        hotel.mark_created(NOW, by="ann")
+    with pytest.raises(TypeError, match=r"Hotel\.updated_at is not mapped"):
+        hotel.mark_modified(NOW)
+    assert (hotel.created_at, hotel.updated_at) == (None, None)
 
 
-def test_a_child_that_is_imported_after_the_start_is_reported_with_the_first_event(
+def test_a_child_that_is_imported_after_the_start_is_checked_when_it_is_written(
     base, new_engine, caplog
 ):
     class Hotel(base, Versioned, AggregateRoot, name="unmapped.hotel"):
@@ -171,13 +274,10 @@ def test_a_child_that_is_imported_after_the_start_is_reported_with_the_first_eve
             hotel_id = orm.mapped_column(sa.ForeignKey("hotels.id"))
             beds: int = 0
 
-        base.metadata.create_all(app.engine)
-        hotel = Hotel(id=1, rooms=[Room()])
-        hotel.collect_event(Noted(aggregate_id=1))
-        with app.session() as session, session.begin():
-            session.add(hotel)
+        with pytest.raises(TypeError, match=r"Room\.beds is not mapped"):
+            store(app, base, Hotel(id=1, rooms=[Room(beds=2)]))
 
-    assert names_in(caplog.messages) == ["Hotel.stars", "Room.beds"]
+    assert names_in(caplog.messages) == ["Hotel.stars"]
 
 
 def test_an_installed_base_class_is_not_reported(base, reported):

@@ -1,4 +1,4 @@
-"""A flush can change the hash of an entity in a mapped set, which only ``doctor`` notes."""
+"""A mapped set rejects an entity whose hash a flush would change."""
 
 import pytest
 import sqlalchemy as sa
@@ -60,14 +60,23 @@ def count(app, cls):
         return session.scalar(sa.select(sa.func.count(cls.id)))
 
 
-def test_adding_an_entity_logs_no_warning(app, caplog):
-    with app.session() as session:
-        story = session.get(Story, 1)
-        story.tasks.add(Task())
-        session.flush()
-        session.commit()
+@pytest.mark.parametrize(
+    "add",
+    [
+        lambda story: story.tasks.add(Task()),
+        lambda story: story.tasks.update([Task()]),
+        lambda story: setattr(story, "tasks", {Task()}),
+        lambda _: Story(id=2, tasks={Task()}),
+    ],
+)
+def test_an_entity_without_an_id_is_rejected(app, add):
+    def plan(session: orm.Session) -> None:
+        add(session.get(Story, 1))
 
-    assert (count(app, Task), codes(caplog)) == (1, [])
+    with pytest.raises(ValueError, match=r"Story\.tasks is a set, and this Task has no id yet"):
+        app.execute(plan)
+
+    assert count(app, Task) == 0
 
 
 def test_doctor_notes_the_set_whose_hashes_can_change(app):
@@ -93,7 +102,7 @@ def test_a_stable_hash_lets_a_child_be_discarded(app, caplog, name, create):
 def test_an_intersection_with_another_set_keeps_the_new_children(app):
     with app.unit_of_work() as work:
         story = work.get(Story, 1)
-        wanted = {Task()}
+        wanted = {Task(id=7)}
         story.tasks |= wanted
         work.session.flush()
         story.tasks &= wanted

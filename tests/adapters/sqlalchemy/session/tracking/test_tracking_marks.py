@@ -38,6 +38,8 @@ class Stamped(Base, AggregateRoot, name="marks.stamped", operations=Operations):
 class Imperative(AggregateRoot, name="marks.imperative"):
     """Imperative, with a column for one audit field, which a subclass inherits."""
 
+    __transient__ = ("updated_at",)
+
 
 class Special(Imperative):
     pass
@@ -105,13 +107,14 @@ def test_audit_fields_of_an_imperatively_mapped_class_are_stored(
         assert found.updated_at is None
 
 
-def test_unmapped_audit_fields_are_plain_instance_attributes(shop: Shop) -> None:
+def test_unmapped_audit_fields_keep_their_defaults(shop: Shop) -> None:
     shop.place("o1")
     with shop.sessions.begin() as session:
         order = session.get_one(Order, "o1")
         assert (order.created_at, order.is_deleted) == (None, False)
-        order.mark_modified(NOON)
-        assert order.updated_at == NOON
+        with pytest.raises(TypeError, match=r"Order\.updated_at is not mapped"):
+            order.mark_modified(NOON)
+        assert order.updated_at is None
 
 
 def test_versions_are_known_before_and_after_an_aggregate_is_stored(shop: Shop) -> None:
