@@ -160,3 +160,42 @@ def _theatre_in(shop: Shop) -> Iterator[Theatre]:
     finally:
         if shop.engine.name != "sqlite":
             Base.metadata.drop_all(shop.engine)
+
+
+def edit(row, text="edited"):
+    row.text = text
+
+
+def link_from_tag(show, session):
+    tag = session.get(Tag, 2)
+    tag.shows.append(show)
+
+
+CHANGES = {
+    "child added": lambda show, _: show.seats.append(Seat(id=2)),
+    "child added by its backref": lambda show, session: session.add(Seat(id=2, show=show)),
+    "child added by its foreign key": lambda _, session: session.add(Seat(id=2, show_id=1)),
+    "child removed": lambda show, _: show.seats.clear(),
+    "child deleted": lambda _, session: session.delete(session.get(Seat, 1)),
+    "child edited": lambda show, _: edit(show.seats[0]),
+    "grandchild added": lambda show, _: show.seats[0].extras.append(Extra(id=2)),
+    "grandchild edited": lambda show, _: edit(show.seats[0].extras[0]),
+    "grandchild loaded directly": lambda _, session: edit(session.get(Extra, 1)),
+    "many-to-one child edited": lambda show, _: edit(show.poster),
+    "child without cascade added": lambda show, _: show.remarks.append(Remark(id=2)),
+    "child without cascade edited": lambda show, _: edit(show.remarks[0]),
+    "write-only child added": lambda show, _: show.scans.add(Scan(id=1)),
+    "link added": lambda show, session: show.tags.append(session.get(Tag, 2)),
+    "link added by its backref": link_from_tag,
+    "link removed": lambda show, _: show.tags.clear(),
+}
+
+NO_CHANGES = {
+    "children read": lambda show, _: show.seats[0].extras,
+    "same value assigned": lambda show, _: edit(show.seats[0], ""),
+    "child added and removed": lambda show, _: (show.seats.append(Seat(id=2)), show.seats.pop()),
+    "linked row edited": lambda show, _: edit(show.tags[0]),
+    "referenced aggregate edited": lambda show, _: edit(show.venue),
+    "excluded relationship": lambda show, _: show.reviews.append(Review(id=1)),
+    "unloaded relationship without cascade": lambda _, session: edit(session.get(Remark, 1)),
+}

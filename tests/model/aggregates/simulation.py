@@ -1,4 +1,4 @@
-"""Random commands, refusals, rollbacks and handler retries on one order.
+"""Random commands, refusals, rollbacks, plain sessions and handler retries on one order.
 
 Each step is a coroutine, so that it serves both kinds of engine. On a sync one, it never suspends.
 """
@@ -74,7 +74,7 @@ class Simulation:
         self.tester = None
 
     async def run(self, step_count):
-        steps = [self._commands, self._commit, self._rollback, self._handler]
+        steps = [self._commands, self._commit, self._rollback, self._handler, self._plain_session]
         with OutboxTester(self.app) as self.tester:
             await self._create()
             for number in range(step_count):
@@ -117,6 +117,27 @@ class Simulation:
             async with _entered(self.app.unit_of_work()) as work:
                 await self._edit(work)
                 await _result(work.rollback())
+
+    async def _plain_session(self):
+        """Run several transactions in one session, which may keep the order between them."""
+        if self.order_class is PureOrder:
+            return  # only a unit of work stores an aggregate that is not mapped
+        async with _entered(self.app.session()) as session:
+            for _ in range(self.random.randint(1, 3)):
+                if self.random.random() < 0.3:
+                    with self._undone():
+                        await self._edit_plainly(session)
+                        await _result(session.rollback())
+                else:
+                    await self._edit_plainly(session)
+                    await _result(session.commit())
+
+    async def _edit_plainly(self, session):
+        for _ in range(self.random.randint(1, 3)):
+            order = await _result(session.get(self.order_class, self.order_id))
+            await _call(session, self._change, order)
+            if self.random.random() < 0.5:
+                await _result(session.flush())
 
     async def _handler(self):
         self.failures_left = self.random.randrange(3)
@@ -241,7 +262,7 @@ async def _call(session, function, argument):
 
 @contextlib.asynccontextmanager
 async def _entered(work):
-    if isinstance(work, AsyncUnitOfWork):
+    if isinstance(work, AsyncUnitOfWork | AsyncSession):
         async with work:
             yield work
     else:

@@ -31,6 +31,7 @@ class MySqlTransactionRules(ITransactionRules):
     """
 
     locks_beyond_snapshot = True
+    foreign_keys_block_updates = True
     commit_statements = _COMMIT
 
     def prefer_read_committed(self, connection: sa.Connection) -> bool:

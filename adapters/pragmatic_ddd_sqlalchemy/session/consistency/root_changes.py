@@ -27,3 +27,32 @@ class RootChanges:
             self.to_write.setdefault(state, changed)
         self.unloaded_parents |= released.unloaded_parents
         self.to_check |= released.to_check
+
+
+@attrs.define(eq=False)
+class UncheckedRoots:
+    """The roots that a plain session's transaction or savepoint advances without a check.
+
+    Attributes:
+        roots: The roots whose children have changed, each with its state if it was loaded.
+        parents_to_load: Other parents of changed children, which were not in the session.
+        written: The roots that have a new version already. They may have been freed since.
+    """
+
+    roots: dict[Identity, State | None] = attrs.field(factory=dict)
+    parents_to_load: dict[Identity, None] = attrs.field(factory=dict)  # an ordered set
+    written: set[Identity] = attrs.field(factory=set)
+
+    def add(self, roots: dict[Identity, State | None]) -> None:
+        """Record roots, and keep the states that are known."""
+        for identity, state in roots.items():
+            self.roots[identity] = state or self.roots.get(identity)
+
+    def absorb(self, released: Self) -> None:
+        self.add(released.roots)
+        self.parents_to_load |= released.parents_to_load
+        self.written |= released.written
+
+
+class ExpectedVersions(set[State]):
+    """The roots whose ``expect_version`` the transaction has called."""

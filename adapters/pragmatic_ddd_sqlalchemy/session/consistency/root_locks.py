@@ -1,21 +1,25 @@
 """Optimistic locking of the roots whose children a unit of work or a handler changes.
 
-A root with invariants is locked in every session.
+A plain session locks only some roots, such as those with invariants; see ``unchecked_roots``.
 
 Each flush records those roots in the current savepoint's frame. The commit then writes the ones
 that the transaction has not written anyway, so a change to children adds at most one version.
 """
 
-from sqlalchemy.orm import Session, attributes, class_mapper, object_mapper
+from sqlalchemy.orm import Session, attributes, object_mapper
 
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.domain.invariants import has_invariants
-from pragmatic_ddd_sqlalchemy.session.consistency.data_sync import HookCalls, is_due
-from pragmatic_ddd_sqlalchemy.session.consistency.root_changes import RootChanges
+from pragmatic_ddd_sqlalchemy.session.consistency.root_changes import RootChanges, UncheckedRoots
+from pragmatic_ddd_sqlalchemy.session.consistency.unchecked_roots import (
+    is_unversioned_root,
+    load_parents,
+)
 from pragmatic_ddd_sqlalchemy.session.consistency.versioning import touch, version_key
 from pragmatic_ddd_sqlalchemy.session.ownership.rows.catalog import cascaded_tables
 from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack
 from pragmatic_ddd_sqlalchemy.session.structure.children import ChangedRoots, root_mappers
+from pragmatic_ddd_sqlalchemy.session.structure.hidden_rows import get_even_if_hidden
 
 
 def note_changed_roots(stack: FrameStack, found: ChangedRoots) -> None:
@@ -30,13 +34,6 @@ def note_changed_roots(stack: FrameStack, found: ChangedRoots) -> None:
             changes.to_write.setdefault(state, (root, state.dict.get(key)))
 
 
-def note_changed_by_unit(stack: FrameStack, found: ChangedRoots) -> None:
-    """Record that a unit of work has changed the children, so the hooks can raise events."""
-    stack.parts[HookCalls].changed_by_unit.update(
-        found.unloaded, (state.key for state in found.roots)
-    )
-
-
 def touch_changed_roots(session: Session, stack: FrameStack) -> None:
     """Make the next flush write the recorded roots. No savepoint may be open."""
     changed = stack.top.parts[RootChanges].to_write
@@ -46,7 +43,7 @@ def touch_changed_roots(session: Session, stack: FrameStack) -> None:
     with session.no_autoflush:  # this may load a version
         for state, (root, _) in changed.items():
             if state.persistent and root not in deleted and stack.write_of(state) is None:
-                touch_for_children(stack, root)
+                touch(root)
     changed.clear()
 
 
@@ -74,14 +71,10 @@ def touch_before_cascade(session: Session, stack: FrameStack) -> None:
     for state, root in changed.roots.items():
         is_endangered = not tables.isdisjoint(state.mapper.tables) and root not in deleted
         if is_endangered and version_key(state.mapper) and stack.write_of(state) is None:
-            touch_for_children(stack, root)
+            touch(root)
 
 
 def touch_for_children(stack: FrameStack, root: AggregateRoot) -> None:
-    """Make the next flush write a root, and record whether its children are the only reason."""
-    state = attributes.instance_state(root)
-    if not (state.modified and is_due(state)):
-        stack.parts[HookCalls].touched_for_children.add(state)
     touch(root)
 
 
@@ -90,18 +83,19 @@ def load_changed_roots(session: Session, stack: FrameStack) -> None:
 
     Call this after a flush, so that eagerly loaded collections include the changes.
     """
+    if UncheckedRoots in stack.top.parts:
+        for checked in load_parents(session, stack):
+            note_changed_roots(stack, checked)
     unloaded = stack.top.parts[RootChanges].unloaded_parents
     while unloaded:
         (kind, key, token), _ = unloaded.popitem()
-        if _is_unversioned_root(kind):
+        if is_unversioned_root(kind):
             continue
-        parent = session.get(kind, key, identity_token=token)
+        parent = get_even_if_hidden(session, kind, key, token)
         if parent is not None:
             found = ChangedRoots(session)
             found.add(parent)
             note_changed_roots(stack, found)
-            if (kind, key, token) in stack.parts[HookCalls].changed_by_unit:
-                note_changed_by_unit(stack, found)
 
 
 def keep_loaded_versions(stack: FrameStack) -> None:
@@ -115,8 +109,3 @@ def keep_loaded_versions(stack: FrameStack) -> None:
             is_expired = key in state.expired_attributes and version is not None
             if key is not None and is_expired and stack.write_of(state) is None:
                 attributes.set_committed_value(root, key, version)
-
-
-def _is_unversioned_root(kind: type) -> bool:
-    mappers = class_mapper(kind).self_and_descendants
-    return issubclass(kind, AggregateRoot) and not any(map(version_key, mappers))

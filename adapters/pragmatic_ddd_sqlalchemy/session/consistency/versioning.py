@@ -28,7 +28,11 @@ from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.backends.selection import transactions_of
 from pragmatic_ddd_sqlalchemy.instrumentation.listeners import MapperEvent, add_listener
 from pragmatic_ddd_sqlalchemy.session.consistency.rereading import forget_queries
-from pragmatic_ddd_sqlalchemy.session.consistency.root_changes import RootChanges
+from pragmatic_ddd_sqlalchemy.session.consistency.root_changes import (
+    ExpectedVersions,
+    RootChanges,
+    UncheckedRoots,
+)
 from pragmatic_ddd_sqlalchemy.session.state.aliases import Identity, State
 from pragmatic_ddd_sqlalchemy.session.state.frames import Write
 from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack
@@ -342,6 +346,9 @@ def _note_write(
     stack.note_write(state, Write(connection, version, len(aggregate.triggered_events), is_new))
     if has_invariants(aggregate):
         stack.top.parts[RootChanges].to_check[state] = aggregate
+    elif not work.protection.is_on and has_children(state.mapper):
+        identity = state.key or state.mapper.identity_key_from_instance(aggregate)
+        stack.top.parts[UncheckedRoots].written.add(identity)
 
 
 def _loaded_version(mapper: AnyMapper, state: State) -> object:
@@ -372,6 +379,8 @@ def _version_at_load(aggregate: AggregateRoot) -> object:
         return 0
     if version_key(state.mapper) is None:  # a repository may advance a plain column
         return aggregate.version if "version" in state.mapper.column_attrs else None
+    if work is not None:  # so that even a plain session's commit detects a later change
+        work.transaction_parts[ExpectedVersions].add(state)
     for frame in () if stack is None else stack.frames[stack.first_frame :]:
         loaded = frame.parts[EarlierVersions].loaded
         if state.key in loaded:

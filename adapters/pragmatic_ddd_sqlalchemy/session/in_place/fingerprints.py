@@ -20,7 +20,7 @@ from pragmatic_ddd.domain.tracking import state_of
 IMMUTABLE = (str, bytes, dt.date, dt.time, dt.timedelta, uuid.UUID, enum.Enum, numbers.Number)
 
 _NEVER_PARTS = (*IMMUTABLE, tuple, frozenset, dt.tzinfo, types.BuiltinFunctionType)
-_WEAK = (
+WEAK = (
     weakref.WeakKeyDictionary,
     weakref.WeakValueDictionary,
     weakref.WeakSet,
@@ -44,7 +44,7 @@ class _LocalPickler(pickle.Pickler):
     """Also accepts lambdas, local classes, and the weak references of SQLAlchemy's ``Mutable``."""
 
     def persistent_id(self, obj: object) -> int | None:
-        if type(obj) in _WEAK:
+        if type(obj) in WEAK:
             return 0
         if isinstance(obj, type | types.FunctionType):
             _by_id[id(obj)] = obj
@@ -125,5 +125,5 @@ def _by_value(state: object) -> object:
         name: _by_value(state_of(field))
         for name, field in fields.items()
         if not isinstance(getattr(kind, name, None), functools.cached_property)
-        and type(field) not in _WEAK
+        and type(field) not in WEAK
     }

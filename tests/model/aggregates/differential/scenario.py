@@ -44,10 +44,7 @@ def draw_scenario(seed):
     """Any 32 consecutive seeds have each style, on a sync and on an async engine."""
     generator = random.Random(f"scenario {seed}")
     style = STYLES[seed % len(STYLES)]
-    entry_points = dict(_ENTRY_POINTS)
-    if not style.has_invariant:
-        del entry_points["session"]  # the rule does not cover this case
-    entry_point = draw(generator, entry_points)
+    entry_point = draw(generator, _ENTRY_POINTS)
     more_lines, more_orders = draw(generator, _SIZES)
     return Scenario(
         seed=seed,

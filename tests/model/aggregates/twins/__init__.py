@@ -12,7 +12,8 @@ The rule has four exceptions:
 4. If one flush changes a list and deletes its parent, the listeners follow the objects, whereas
    SQLAlchemy leaves new children and an orphan's descendants to the database's cascade.
 
-A seed selects one short program. It runs on twin classes in a plain session, then on aggregates.
+A seed selects one short program. It runs on twin classes, then on aggregates in a command, and in
+a plain session of the application, which is held to the same rule.
 Some styles have subclasses, and some programs turn autoflush off, entirely or for a block.
 
     tables.py   the tables and their rows

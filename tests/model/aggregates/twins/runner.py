@@ -34,10 +34,12 @@ class Runner:
         metadata.create_all(plain_engine)
         service.metadata.create_all(plain_engine)
 
-    def run(self, program, *, as_aggregates):
+    def run(self, program, *, as_aggregates, in_plain_session=False):
         tables = self._tables[program.style.has_passive_deletes]
         classes = mapped_classes(program.style, as_aggregates=as_aggregates)
         execute = self._service.execute if as_aggregates else self._execute_on_twins
+        if in_plain_session:
+            execute = self._execute_in_plain_session
         outcome = Outcome()
         is_joined = program.style.inheritance == "joined"
         reset_rows(self._engine, tables, is_joined=is_joined)
@@ -52,10 +54,16 @@ class Runner:
 
     def _execute_on_twins(self, body):
         with Session(self._engine) as session, session.begin():
-            work = _TwinWork(session, loads_children=self._service.is_async)
-            body(work, session)
-            for root in work.removed:  # exception 1
-                session.delete(root)
+            self._run_without_unit(body, session)
+
+    def _execute_in_plain_session(self, body):
+        self._service.session(lambda _, session: self._run_without_unit(body, session))
+
+    def _run_without_unit(self, body, session):
+        work = _TwinWork(session, loads_children=self._service.is_async)
+        body(work, session)
+        for root in work.removed:  # exception 1
+            session.delete(root)
 
 
 @attrs.frozen

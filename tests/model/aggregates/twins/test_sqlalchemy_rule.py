@@ -66,9 +66,16 @@ def _compare(programs, url, engine):
             for program in programs:
                 plain = runner.run(program, as_aggregates=False)
                 if is_under_rule(program, plain):
-                    actual = runner.run(program, as_aggregates=True)
-                    verdicts[program] = find_fault(program, actual, plain)
+                    verdicts[program] = _first_fault(runner, program, plain)
     return verdicts
+
+
+def _first_fault(runner, program, plain):
+    if fault := find_fault(program, runner.run(program, as_aggregates=True), plain):
+        return fault
+    actual = runner.run(program, as_aggregates=True, in_plain_session=True)
+    fault = find_fault(program, actual, plain, has_unit=False)
+    return fault and f"in a plain session, {fault}"
 
 
 def _report(program, fault, database_name):

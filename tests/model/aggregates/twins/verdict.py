@@ -7,13 +7,13 @@ def is_under_rule(program, plain):
     return plain.error is None and plain.rows == program.intended_rows()
 
 
-def find_fault(program, actual, plain):
+def find_fault(program, actual, plain, *, has_unit=True):
     """Return the first difference as ``kind: details``, or ``None``."""
     if actual.error is not None:
         return f"{type(actual.error).__name__}: {actual.error}"
     return (
         _compare_rows(actual.rows, plain.rows)
-        or _compare_results(program.reads, actual.results, plain.results)
+        or _compare_results(program.reads, actual.results, plain.results, has_unit=has_unit)
         or _compare_calls(actual.listener_calls, plain.listener_calls)
     )
 
@@ -28,10 +28,12 @@ def _compare_rows(actual, plain):
     return None
 
 
-def _compare_results(reads, actual, plain):
+def _compare_results(reads, actual, plain, *, has_unit):
     if len(actual) != len(plain):
         return "retry: the command ran more than once"
     for read, result, plain_result in zip(reads, actual, plain, strict=True):
+        if not has_unit and result == plain_result:
+            continue  # exception 1 concerns only a unit of work
         if not read.allows(result, plain_result):
             return f"wrong result: {read.expression} is {result}, expected {plain_result}"
     return None

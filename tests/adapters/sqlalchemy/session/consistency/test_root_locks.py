@@ -11,62 +11,22 @@ from pragmatic_ddd.errors import ConcurrencyError
 from pragmatic_ddd_app.async_unit_of_work import AsyncUnitOfWork
 from pragmatic_ddd_sqlalchemy import make_sqlite_safe
 from tests.adapters.sqlalchemy.theatre import (
+    CHANGES,
+    NO_CHANGES,
     Entry,
     Extra,
     GuestBook,
-    Remark,
-    Review,
-    Scan,
     Seat,
     Show,
-    Tag,
     Venue,
     any_theatre,
+    edit,
     theatre,
 )
 from tests.support.sqlalchemy.databases import any_shop, shop
 from tests.support.sqlalchemy.statements import statements_of
 
 __all__ = ["any_shop", "any_theatre", "shop", "theatre"]
-
-
-def edit(row, text="edited"):
-    row.text = text
-
-
-def link_from_tag(show, session):
-    tag = session.get(Tag, 2)
-    tag.shows.append(show)
-
-
-CHANGES = {
-    "child added": lambda show, _: show.seats.append(Seat(id=2)),
-    "child added by its backref": lambda show, session: session.add(Seat(id=2, show=show)),
-    "child added by its foreign key": lambda _, session: session.add(Seat(id=2, show_id=1)),
-    "child removed": lambda show, _: show.seats.clear(),
-    "child deleted": lambda _, session: session.delete(session.get(Seat, 1)),
-    "child edited": lambda show, _: edit(show.seats[0]),
-    "grandchild added": lambda show, _: show.seats[0].extras.append(Extra(id=2)),
-    "grandchild edited": lambda show, _: edit(show.seats[0].extras[0]),
-    "grandchild loaded directly": lambda _, session: edit(session.get(Extra, 1)),
-    "many-to-one child edited": lambda show, _: edit(show.poster),
-    "child without cascade added": lambda show, _: show.remarks.append(Remark(id=2)),
-    "child without cascade edited": lambda show, _: edit(show.remarks[0]),
-    "write-only child added": lambda show, _: show.scans.add(Scan(id=1)),
-    "link added": lambda show, session: show.tags.append(session.get(Tag, 2)),
-    "link added by its backref": link_from_tag,
-    "link removed": lambda show, _: show.tags.clear(),
-}
-
-NO_CHANGES = {
-    "children read": lambda show, _: show.seats[0].extras,
-    "same value assigned": lambda show, _: edit(show.seats[0], ""),
-    "child added and removed": lambda show, _: (show.seats.append(Seat(id=2)), show.seats.pop()),
-    "linked row edited": lambda show, _: edit(show.tags[0]),
-    "referenced aggregate edited": lambda show, _: edit(show.venue),
-    "excluded relationship": lambda show, _: show.reviews.append(Review(id=1)),
-    "unloaded relationship without cascade": lambda _, session: edit(session.get(Remark, 1)),
-}
 
 
 @pytest.mark.parametrize("flush", [False, True])
@@ -106,8 +66,8 @@ def test_an_aggregate_that_refers_to_a_changed_one_keeps_its_version(theatre):
 
 
 def test_a_child_without_its_cascading_parent_belongs_to_its_other_parent(theatre):
-    with theatre.shop.sessions.begin() as session:
-        session.get_one(Seat, 1).show_id = None
+    with theatre.shop.engine.begin() as connection:
+        connection.execute(sa.update(Seat).values(show_id=None))
     with theatre.work() as work:
         edit(work.get(Venue, 1).sold_seats[0])
         work.commit()
@@ -180,14 +140,6 @@ def test_a_change_in_a_savepoint_counts_unless_it_is_rolled_back(theatre, end, v
         work.commit()
 
     assert theatre.versions() == [version, 1]
-
-
-def test_a_plain_session_leaves_the_root_alone(theatre):
-    with theatre.shop.sessions.begin() as session:
-        show = session.get_one(Show, 1)
-        show.seats.append(Seat(id=2))
-
-    assert theatre.versions() == [1, 1]
 
 
 def book_concurrently(theatre):

@@ -226,7 +226,8 @@ def test_rows_do_not_share_the_value_of_an_update(app, strategy):
         users = [work.get(User, 1), User(id=2)]
         work.add(users[1])
         update = sa.update(User).values(groups={"words": []})
-        work.session.execute(update, execution_options={"synchronize_session": strategy})
+        options = {"synchronize_session": strategy, "pragmatic_ddd_skip_invariants": True}
+        work.session.execute(update, execution_options=options)
         users[0].groups["words"].append("new")
         work.commit()
 
@@ -236,7 +237,10 @@ def test_rows_do_not_share_the_value_of_an_update(app, strategy):
 @pytest.fixture
 def stream(app, monkeypatch):
     monkeypatch.setattr(
-        "pragmatic_ddd_sqlalchemy.session.in_place.mutations._STREAMED_PER_RELEASE", 10
+        "pragmatic_ddd_sqlalchemy.session.in_place.mutations._OBJECTS_PER_RELEASE", 10
+    )
+    monkeypatch.setattr(
+        "pragmatic_ddd_sqlalchemy.session.in_place.mutations._HOLDS_PER_COLLECTION", 10
     )
     with app.session() as session:
         session.add_all(User(id=number, devices=[Device()]) for number in range(2, 61))

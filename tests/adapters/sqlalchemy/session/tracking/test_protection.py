@@ -11,7 +11,6 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from pragmatic_ddd import IUnitOfWork
 from pragmatic_ddd_app import AggregateRoot, Application, DomainEvent, Retry, Versioned, commands_in
-from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
 from tests.support.durable.service import rows
 
 PATIENCE = dt.timedelta(seconds=30)
@@ -53,7 +52,6 @@ class Tab(Base, Versioned, AggregateRoot, name="tab"):
 
 @pytest.fixture(autouse=True)
 def tables(database):
-    misuse.logged_at.clear()
     Base.metadata.create_all(database)
     yield
     Base.metadata.drop_all(database)
@@ -85,19 +83,21 @@ def outcome(database):
 
 
 @pytest.mark.parametrize("allow_commit", [False, True])
-def test_a_subscriber_of_the_hooks_event_that_adds_a_child_does_not_loop(
-    new_engine, database, caplog, allow_commit
+def test_a_subscriber_receives_the_hooks_event_for_its_own_change_of_a_child(
+    new_engine, database, allow_commit
 ):
-    def add_drink(event: Recounted, session: orm.Session):
-        session.add(Drink(tab_id=event.aggregate_id, prices=[2]))
+    def add_second_drink(event: Recounted, session: orm.Session):
+        received.append(event.aggregate_id)
+        if received.count(event.aggregate_id) == 1:
+            session.add(Drink(tab_id=event.aggregate_id, prices=[2]))
         if allow_commit:
             session.commit()
 
-    run(an_app(new_engine()), add_drink, tab_ids=("t", "u"), allow_commit=allow_commit)
+    received = []
+    run(an_app(new_engine()), add_second_drink, tab_ids=("t", "u"), allow_commit=allow_commit)
 
-    assert outcome(database) == (2, 3, 1)
-    (warning,) = [message for message in caplog.messages if "IUnitOfWork" in message]
-    assert "Tab.trigger_data_sync_hook" in warning
+    assert outcome(database) == (2, 3, 2)
+    assert sorted(received) == ["t", "t", "u", "u"]
 
 
 def with_a_unit_of_work(event: Opened, work: IUnitOfWork):
@@ -122,10 +122,27 @@ def through_the_collection(event: Opened, session: orm.Session):
     "handler",
     [with_a_unit_of_work, with_a_command, with_a_change_of_the_root, through_the_collection],
 )
-def test_the_hooks_event_is_stored(new_engine, database, caplog, handler):
+def test_the_hooks_event_is_stored(new_engine, database, handler):
     run(an_app(new_engine()), handler)
     assert outcome(database) == (2, 3, 2)
-    assert "IUnitOfWork" not in caplog.text
+
+
+def refill_in_list(session):
+    session.get(Tab, "t").refill()
+
+
+def refill_without_the_tab(session):
+    session.scalars(sa.select(Drink)).one().prices.append(2)
+
+
+@pytest.mark.parametrize("refill", [refill_in_list, refill_without_the_tab])
+def test_a_plain_session_calls_the_hook_after_a_change_of_a_child(new_engine, database, refill):
+    app = an_app(new_engine())
+    with app.session() as session:
+        open_tab(session)
+    with app.session() as session, session.begin():
+        refill(session)
+    assert outcome(database) == (2, 3, 2)
 
 
 def test_an_async_session_advances_the_root(database):
@@ -142,7 +159,7 @@ def test_an_async_session_advances_the_root(database):
         await engine.dispose()
 
     asyncio.run(serve())
-    assert outcome(database) == (2, 3, 1)
+    assert outcome(database) == (2, 3, 2)
 
 
 @pytest.mark.service("postgresql")
