@@ -5,6 +5,7 @@ import datetime as dt
 import uuid
 from typing import Generic, NewType, TypeVar
 
+import attr
 import attrs
 import pydantic
 import pytest
@@ -315,6 +316,7 @@ def test_declarative_entities_do_not_share_defaults(base, new_app):
     class Cart(base, Versioned, AggregateRoot, name="shop.cart"):
         __tablename__ = "carts"
         __allow_unmapped__ = True
+        __transient__ = ("hints",)
         id: orm.Mapped[NumberId] = orm.mapped_column(IdType(NumberId), primary_key=True)
         coupons: orm.Mapped[list] = orm.mapped_column(sa.JSON, default=[])
         hints: list[str] = []  # noqa: RUF012
@@ -330,14 +332,22 @@ def test_declarative_entities_do_not_share_defaults(base, new_app):
         assert all(hasattr(cart, name) for name in dir(cart))
 
 
-def test_a_post_init_that_sqlalchemy_skips_is_reported(base, caplog):
-    @dataclasses.dataclass
-    class Skipped(base, Entity):
+@pytest.mark.parametrize("is_inherited", [False, True])
+def test_a_post_init_that_sqlalchemy_skips_is_rejected(base, is_inherited):
+    class Parent(base, Entity):
+        __abstract__ = not is_inherited
         __tablename__ = "skipped"
-        id: orm.Mapped[int] = orm.mapped_column(primary_key=True)  # noqa: RUF009
+        id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
 
+    @dataclasses.dataclass
+    class Skipped(Parent):
         def __post_init__(self): ...
 
+    with pytest.raises(TypeError, match=r"Skipped\.__post_init__ is not called"):
+        Skipped(id=1)
+
+
+def test_a_post_init_that_a_declarative_constructor_calls_is_accepted(base):
     class Called(orm.MappedAsDataclass, base, Entity):
         __tablename__ = "called"
         id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
@@ -345,9 +355,55 @@ def test_a_post_init_that_sqlalchemy_skips_is_reported(base, caplog):
         def __post_init__(self):
             self.id += 1
 
-    assert Called(1).id == 2
-    (message,) = caplog.messages
-    assert "Skipped.__post_init__" in message
+    @dataclasses.dataclass
+    class Custom(base, Entity):
+        __tablename__ = "custom"
+        id: orm.Mapped[int] = orm.mapped_column(primary_key=True)  # noqa: RUF009
+
+        def __init__(self, **kwargs):
+            super().__init__(**kwargs)
+            self.__post_init__()
+
+        def __post_init__(self):
+            self.id += 1
+
+    assert (Called(1).id, Custom(id=1).id) == (2, 2)
+
+
+@pytest.mark.parametrize("decorator", [attrs.define, attrs.frozen, attr.s])
+def test_an_attrs_decorator_on_a_declarative_class_is_rejected(base, decorator):
+    class Order(base, AggregateRoot):
+        __tablename__ = "orders"
+        id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+
+    with pytest.raises((TypeError, RuntimeError)) as caught:
+        decorator(Order)
+
+    error = caught.value.__cause__ or caught.value  # Python 3.11 wraps an error of __set_name__
+    assert str(error) == "Order is a declarative class: remove its attrs decorator"
+
+
+def test_a_column_that_hides_a_member_is_rejected(base):
+    with pytest.raises(TypeError, match=r"Seller\.is_new hides AggregateRoot\.is_new"):
+
+        class Seller(base, AggregateRoot):
+            __tablename__ = "sellers"
+            id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+            is_new: orm.Mapped[bool]
+
+
+def test_a_renamed_field_reads_the_column_that_has_the_name_of_a_member(base):
+    class Seller(base, AggregateRoot):
+        __tablename__ = "sellers"
+        id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+        is_newcomer: orm.Mapped[bool] = orm.mapped_column("is_new")
+
+    engine = sa.create_engine("sqlite://")
+    base.metadata.create_all(engine)
+    with orm.Session(engine) as session:
+        session.execute(sa.text("INSERT INTO sellers (id, is_new) VALUES (1, 1)"))
+        assert session.get_one(Seller, 1).is_newcomer
+    engine.dispose()
 
 
 @pytest.mark.parametrize("kind", [str, Entity, dataclasses.make_dataclass("Mutable", [("a", str)])])

@@ -363,21 +363,23 @@ def test_expect_version_rejects_a_higher_version() -> None:
         Order(id="1", version=3).expect_version(4)
 
 
-def test_a_field_that_hides_a_member_is_reported_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_field_that_hides_a_member_is_rejected() -> None:
     class Flags:
         broken_rules = ()
 
-    class Seller(Flags, AggregateRoot):
-        is_new: bool
+    with pytest.raises(TypeError, match=r"Seller\.is_new hides AggregateRoot\.is_new"):
+        type("Seller", (AggregateRoot,), {"__annotations__": {"is_new": bool}})
+    with pytest.raises(TypeError, match=r"hides AggregateRoot\.broken_rules"):
+        type("Seller", (Flags, AggregateRoot), {})
+
+
+def test_a_subclass_can_declare_inherited_data_and_override_a_property() -> None:
+    class Seller(AggregateRoot):
         version: int = 0
         is_deleted: bool = False
 
         @property
         def old_version(self) -> int:
-            return self.version
+            return self.version + 10
 
-    class Dealer(Seller):
-        pass
-
-    hidden = [message.partition(" hides ")[2].partition(",")[0] for message in caplog.messages]
-    assert hidden == ["AggregateRoot.is_new", "AggregateRoot.broken_rules"]
+    assert Seller(id="1").old_version == 10

@@ -6,6 +6,7 @@ import inspect
 import itertools
 import types
 
+import attr
 import attrs
 import pytest
 
@@ -134,14 +135,80 @@ def test_an_event_with_its_own_constructor_takes_positional_arguments():
     assert Paid(7).aggregate_id == "7"
 
 
-def test_an_event_converts_dataclass_fields_and_reports_post_init(caplog):
+def test_an_event_converts_dataclass_fields():
     class Paid(DomainEvent, name="shop.paid"):
         codes: list[str] = dataclasses.field(default_factory=list)
 
-        def __post_init__(self): ...
-
     assert Paid(aggregate_id=1).codes == []
-    assert "rename it to __attrs_post_init__" in caplog.text
+
+
+class Checked:
+    def __post_init__(self):
+        raise ValueError("checked")
+
+
+@pytest.mark.parametrize("base", [DomainEvent, Job])
+def test_an_event_rejects_a_post_init_that_would_not_run(base):
+    with pytest.raises(TypeError, match="rename it to __attrs_post_init__"):
+        type("Paid", (base,), {"__post_init__": Checked.__post_init__})
+    with pytest.raises(TypeError, match="or call it from that method"):
+        type("Paid", (Checked, base), {})
+
+
+def test_an_event_can_call_its_post_init_itself():
+    class Paid(Checked, DomainEvent, name="shop.paid"):
+        def __attrs_post_init__(self):
+            self.__post_init__()
+
+    class Shipped(Checked, DomainEvent, name="shop.shipped"):
+        def __init__(self, aggregate_id):
+            self.__attrs_init__(aggregate_id=aggregate_id)
+            self.__post_init__()
+
+    for event_class in (Paid, Shipped):
+        with pytest.raises(ValueError, match="checked"):
+            event_class(aggregate_id=1)
+
+
+@each_base
+@pytest.mark.parametrize(
+    "decorator",
+    [
+        attrs.define,
+        attrs.define(slots=False, eq=False, kw_only=True),
+        attrs.frozen,
+        attrs.frozen(slots=False),
+        attr.s,
+        attr.s(auto_attribs=True, slots=True),
+    ],
+)
+def test_an_attrs_decorator_on_an_entity_is_rejected(base, decorator):
+    class Order(base):
+        id: str
+        note: str | None = None
+        total: int
+        lines: list[str] = attrs.Factory(list)
+
+    with pytest.raises(TypeError, match="Order is already an attrs class: remove its"):
+        decorator(Order)
+
+
+@each_base
+def test_an_entity_can_inherit_from_an_attrs_class_with_a_hook(base):
+    seen = []
+
+    @attrs.define(slots=False, kw_only=True)
+    class Noted:
+        note: str = "none"
+
+        @classmethod
+        def __attrs_init_subclass__(cls):
+            seen.append(cls)
+
+    class Order(base, Noted):
+        id: str
+
+    assert (Order(id="1").note, seen) == ("none", [Order])
 
 
 def test_an_application_service_keeps_its_dependencies():

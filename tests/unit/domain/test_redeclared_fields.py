@@ -1,4 +1,4 @@
-"""A class that keeps its own data in a field of the library is reported."""
+"""A class that keeps its own data in a field of the library is rejected."""
 
 from typing import ClassVar
 
@@ -10,27 +10,21 @@ from pragmatic_ddd.domain import DomainEvent, Job
 
 @pytest.mark.parametrize("base", [DomainEvent, Job])
 @pytest.mark.parametrize("field", ["event_id", "occurred_at", "event_type", "event_index"])
-def test_a_redeclared_field_is_reported_once_with_the_fix(base, field, caplog):
-    concert = type("Concert", (base,), {"__annotations__": {field: str}})
-    type("Remind", (concert,), {}, name="concerts.remind")
-
-    (message,) = caplog.messages
-    assert f"Concert redeclares {field}" in message
-    assert "rename your field" in message
+def test_a_redeclared_field_is_rejected_with_the_fix(base, field):
+    with pytest.raises(TypeError, match=f"Concert redeclares {field}, .* rename your field"):
+        type("Concert", (base,), {"__annotations__": {field: str}})
 
 
-def test_a_field_of_a_mixin_is_reported(caplog):
+def test_a_field_of_a_mixin_is_rejected():
     @attrs.frozen(slots=False, kw_only=True)
     class OfConcert:
         event_id: str
 
-    class Remind(OfConcert, Job, name="concerts.remind"):
-        pass
-
-    assert "Remind redeclares event_id" in caplog.text
+    with pytest.raises(TypeError, match="Remind redeclares event_id"):
+        type("Remind", (OfConcert, Job), {}, name="concerts.remind")
 
 
-def test_a_required_key_and_mere_annotations_are_correct(caplog):
+def test_a_required_key_and_mere_annotations_are_correct():
     class HasId:
         event_id: str
 
@@ -38,4 +32,4 @@ def test_a_required_key_and_mere_annotations_are_correct(caplog):
         aggregate_id: str
         event_type: ClassVar[str]
 
-    assert caplog.messages == []
+    assert Remind(aggregate_id="1").event_type == "concerts.remind"

@@ -251,14 +251,6 @@ def test_invalid_arguments_are_rejected_with_the_fix(new_engine, arguments, mess
         app.cron(**({"name": "nightly", "cron": DAILY, "job": Sweep} | arguments))
 
 
-def test_a_job_that_redeclares_a_field_of_the_library_is_rejected(new_engine):
-    class Remind(Job, name="cron.remind"):
-        event_id: str
-
-    with pytest.raises(ConfigurationError, match="Remind redeclares event_id"):
-        an_app(new_engine()).cron("remind", DAILY, Remind)
-
-
 def test_a_function_cannot_change_the_class_of_its_job(new_engine):
     jobs = [Update(changes=Changes()), Sweep()]
     app = an_app(new_engine(), events=[Update], routers=[new_router()])

@@ -253,14 +253,14 @@ def test_the_tester_runs_a_service_without_registering_its_group(new_service, da
     assert (notes(database), groups(database)) == (["tested"], set())
 
 
-@pytest.mark.parametrize("field", ["event_id", "occurred_at", "event_type", "aggregate_version"])
-def test_a_job_cannot_redeclare_a_field_of_the_library(new_service, field):
-    base = type("ConcertJob", (Job,), {"__annotations__": {field: str}})
+def test_a_job_cannot_redeclare_its_key(new_service):
+    class ConcertJob(Job):
+        aggregate_id: str
 
-    class Remind(base, name="service.remind"):
+    class Remind(ConcertJob, name="service.remind"):
         pass
 
-    with pytest.raises(TypeError, match=f"Remind redeclares {field}"):
+    with pytest.raises(TypeError, match="Remind redeclares aggregate_id"):
         new_service(events=[Remind])
 
 
