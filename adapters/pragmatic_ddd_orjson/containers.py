@@ -8,6 +8,7 @@ from typing import Any
 import attrs
 
 from pragmatic_ddd_orjson.hooks import (
+    ANY_KEY,
     Annotation,
     ConversionError,
     Entries,
@@ -165,7 +166,7 @@ def _dict_hooks(converter: HookConverter, key: Annotation, item: Annotation) -> 
             try:
                 entries[read_key(name, key)] = read_item(raw_item, item)
             except ConversionError as error:
-                error.at_key(name)
+                error.at(ANY_KEY)
                 raise
         return entries
 
@@ -197,11 +198,10 @@ def _entries(value: dict[Any, Any], write_key: Write, write_item: Write) -> obje
         name = write_key(key)
         written = name if type(name) is ConversionError else write_item(item)
         if type(written) is ConversionError:
-            return written.at_key(key)
+            return written.at(ANY_KEY)
         entries[name] = written
     if len(entries) < len(value):
         return ConversionError("two keys serialize to the same JSON, so one would be lost")
-    entries.original_keys = list(value)
     return entries
 
 

@@ -24,7 +24,6 @@ from pragmatic_ddd.ports.serialization import ValueCodec
 from pragmatic_ddd_orjson.classes import (
     class_hooks,
     has_fields,
-    has_hidden_field,
     types_in,
     union_hooks,
 )
@@ -159,17 +158,17 @@ class ValueCodecs(HookConverter):
                 written = ConversionError(TOO_DEEP)
             failure = first_write_error(written)
             if failure is not None:
-                raise _value_error(reportable(failure, kind))
+                raise _value_error(failure)
             return written
 
         def from_json(raw: object) -> T:
             try:
                 value: T = hooks.read(raw, kind)
             except (ConversionError, RecursionError) as error:
-                failure = reportable(error, kind)
+                failure = reportable(error)
             else:
                 return value
-            raise _value_error(failure) from failure.__cause__
+            raise _value_error(failure)
 
         return ValueCodec(kind=kind, to_json=to_json, from_json=from_json)
 
@@ -260,15 +259,12 @@ class ValueCodecs(HookConverter):
         )
 
 
-def reportable(error: ConversionError | RecursionError, annotation: Annotation) -> ConversionError:
-    """Return the error to report for a type: without any value if the type has a hidden field.
+def reportable(error: ConversionError | RecursionError) -> ConversionError:
+    """Return the error to report.
 
-    Validators, upcasters and misplaced JSON can quote any field, so all values are left out.
-    Raise the result outside the ``except`` block, or the original error becomes its context.
+    Raise your own error outside the ``except`` block, because its context could quote a value.
     """
-    if isinstance(error, RecursionError):
-        return ConversionError(TOO_DEEP)
-    return error.redacted() if has_hidden_field(annotation) else error
+    return ConversionError(TOO_DEEP) if isinstance(error, RecursionError) else error
 
 
 def _typed_id(owner: Annotation) -> Hooks | None:

@@ -6,7 +6,6 @@ error and adds its part of the path, so rejecting a value costs no more than acc
 
 import abc
 import datetime as dt
-import reprlib
 import typing
 from collections.abc import Callable, Mapping
 from contextvars import ContextVar
@@ -14,6 +13,7 @@ from typing import Any, NamedTuple, Self
 
 from cattrs import ClassValidationError, Converter
 
+from pragmatic_ddd.domain.failures import describe_failure, rejected_field
 from pragmatic_ddd_orjson.schemas import Describe
 
 # A class or a ``typing`` construct; they have no common static type.
@@ -22,6 +22,7 @@ Write = Callable[[Any], Any]
 Read = Callable[[Any, Any], Any]
 
 _MAX_REASON_LENGTH = 500
+ANY_KEY = "[...]"  # stands for a dict key in a path, because a key is data
 
 # Counts the values written in place of another class, such as a tuple as a list. If it rises while
 # an instance is written, its validators have not yet seen what a reader will pass to them.
@@ -106,45 +107,28 @@ class ConversionError(Exception):
     """A value, JSON or a type that cannot be converted. Never leaves this package.
 
     Args:
-        reason: What was expected and what was received.
+        reason: What was expected and what was received. It must quote no value.
         path: Where it was found.
-        redacted: The reason without any value; required if ``reason`` may quote one.
     """
 
-    def __init__(self, reason: str, path: str = "", *, redacted: str | None = None) -> None:
+    def __init__(self, reason: str, path: str = "") -> None:
         self.reason = reason[:_MAX_REASON_LENGTH]
         super().__init__(self.reason)
-        self.path = self._redacted_path = path
-        self._redacted_reason = redacted or reason
+        self.path = path
 
     def at(self, segment: str) -> Self:
         """Prepend a segment such as ``.name`` or ``[]`` to the path."""
         self.path = segment + self.path
-        self._redacted_path = segment + self._redacted_path
-        return self
-
-    def at_key(self, key: object) -> Self:
-        """Prepend a dict key to the path. The key is data, so it is redacted like a value."""
-        shown = _short(key) if isinstance(key, int) else f"{key!r:.60}"
-        self.path = f"[{shown}]{self.path}"
-        self._redacted_path = f"[...]{self._redacted_path}"
         return self
 
     def with_remedy(self, remedy: str) -> Self:
-        """Append a text that quotes no value to the reason."""
+        """Append a text to the reason."""
         self.reason += remedy
-        self._redacted_reason += remedy
         return self
-
-    def redacted(self) -> "ConversionError":
-        """Return the error without values, dict keys or chained exceptions."""
-        return ConversionError(self._redacted_reason, self._redacted_path)
 
 
 class Entries(dict[Any, Any]):
-    """A serialized dict, as opposed to a class. Keeps the original keys for error paths."""
-
-    original_keys: list[object]
+    """A serialized dict, as opposed to a class. Its keys are omitted from error paths."""
 
 
 class Tagged(dict[str, Any]):
@@ -159,18 +143,7 @@ def unwritable(value: object, expected: str) -> ConversionError:
 
 def unexpected(value: object, expected: str) -> ConversionError:
     """Return the error for a value that does not match its annotation."""
-    received = type(value).__name__
-    return ConversionError(
-        f"expected {expected}, got {received} {_short(value)}",
-        redacted=f"expected {expected}, got {received}",
-    )
-
-
-def _short(value: object) -> str:
-    try:
-        return reprlib.repr(value)
-    except ValueError:  # an int with thousands of digits
-        return "(too large to display)"
+    return ConversionError(f"expected {expected}, got {type(value).__name__}")
 
 
 def origin_of(annotation: Annotation) -> Annotation:
@@ -251,13 +224,11 @@ def first_read_error(error: ClassValidationError) -> Exception:
         return failure.at(segment)
     if isinstance(failure, KeyError) and of_fields:
         return ConversionError("is missing", segment)
-    rejected = ConversionError(
-        f"{error.cl.__name__} rejected the values: {failure}",
-        segment,
-        redacted=f"{error.cl.__name__} rejected the values with {type(failure).__name__}",
+    if not of_fields and (field := rejected_field(failure)):
+        segment = f".{field}"
+    return ConversionError(
+        f"{error.cl.__name__} rejected the values with {describe_failure(failure)}", segment
     )
-    rejected.__cause__ = failure
-    return rejected
 
 
 def _find_error(written: object) -> ConversionError | None:
@@ -273,10 +244,10 @@ def _find_error(written: object) -> ConversionError | None:
 
 
 def _find_error_in_object(written: dict[str, object]) -> ConversionError | None:
-    for index, (key, item) in enumerate(written.items()):
+    for key, item in written.items():
         if error := _find_error(key) or _find_error(item):
             if isinstance(written, Entries):
-                return error.at_key(written.original_keys[index])
+                return error.at(ANY_KEY)
             return error if isinstance(written, Tagged) else error.at(f".{key}")
     return None
 
@@ -285,6 +256,5 @@ def _invalid_text(text: str) -> ConversionError | None:
     try:
         text.encode()
     except UnicodeEncodeError:
-        problem = "contains a lone surrogate"
-        return ConversionError(f"{text[:60]!a:.60} {problem}", redacted=f"the string {problem}")
+        return ConversionError("the string contains a lone surrogate")
     return None

@@ -135,7 +135,7 @@ class _JavaEvents(TopicFormat):
             raw |= values.read_members(data, own, reserved)
             event: DomainEvent = values.codecs.hooks(cls).read(raw, cls)
         except (ConversionError, RecursionError) as error:
-            failure = reportable(error, cls)
+            failure = reportable(error)
         else:
             return event
         raise EventDeserializationError(cls.event_type, failure.path[1:], failure.reason)
@@ -148,7 +148,7 @@ class _JavaEvents(TopicFormat):
             data = attrs.evolve(values, names=self._metadata).write_members(raw, standard)
             return orjson.dumps(data | values.write_members(raw, own)).decode()
         except (ConversionError, RecursionError) as error:
-            failure = reportable(error, cls)
+            failure = reportable(error)
         raise EventSerializationError(cls.event_type, failure.path[1:], failure.reason)
 
 

@@ -26,7 +26,14 @@ from pragmatic_ddd.ports.foreign_message import parse_json
 from pragmatic_ddd_orjson.classes import fields_of, has_fields
 from pragmatic_ddd_orjson.containers import CONTAINERS, Key, concrete_origin
 from pragmatic_ddd_orjson.converter import ValueCodecs
-from pragmatic_ddd_orjson.hooks import Annotation, ConversionError, origin_of, unexpected, unwrap
+from pragmatic_ddd_orjson.hooks import (
+    ANY_KEY,
+    Annotation,
+    ConversionError,
+    origin_of,
+    unexpected,
+    unwrap,
+)
 from pragmatic_ddd_orjson.members import Member, is_typed_dict, members_of
 
 Json = Any
@@ -253,7 +260,7 @@ def _items(raw: Json, kind: Annotation, convert: _Convert) -> Json:
         key, item = arguments if owner is dict and arguments else (str, Any)
         key = Key(unwrap(key))
         return {
-            convert(name, key): _at("[...]", convert, raw_item, item)
+            convert(name, key): _at(ANY_KEY, convert, raw_item, item)
             for name, raw_item in raw.items()
         }
     return raw

@@ -18,12 +18,13 @@ from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.domain.constructor_check import (
     ConstructorProblem,
     is_minor_change,
-    is_read_here,
     warn_of_constructor,
 )
+from pragmatic_ddd.domain.failures import describe_failure
 from pragmatic_ddd.domain.model import has_attrs_fields, is_pydantic_model
 from pragmatic_ddd_orjson.containers import checked_hooks
 from pragmatic_ddd_orjson.hooks import (
+    ANY_KEY,
     Annotation,
     ConversionError,
     HookConverter,
@@ -49,13 +50,11 @@ class Member(NamedTuple):
         name: Its name in Python and in the payload.
         type: Its annotation.
         is_required: Whether a payload must have it.
-        is_hidden: Whether its value must not appear in errors.
     """
 
     name: str
     type: Annotation
     is_required: bool
-    is_hidden: bool = False
 
 
 def is_typed_dict(kind: object) -> bool:
@@ -82,7 +81,7 @@ def typed_dict_hooks(annotation: Annotation, converter: HookConverter) -> Hooks:
         for key in value:
             if key not in names:
                 problem = f"is not a key of {origin_of(annotation).__name__}, so it would be lost"
-                return ConversionError(problem).at_key(key)
+                return ConversionError(problem).at(ANY_KEY)
         return write_members(value)
 
     def describe(definitions: Definitions) -> Schema:
@@ -138,9 +137,7 @@ def _validation_error(value: object, values: dict[str, Any]) -> ConversionError 
     field = difference.path.removeprefix(".")
     if field not in copies or copies[field] == values[field]:
         return difference
-    # Releases accepted a change in place, so it follows the rules for constructors.
-    rejects = is_read_here.get() or in_job_payload.get()
-    if rejects and not is_minor_change(values[field], copies[field]):
+    if not is_minor_change(values[field], copies[field]):  # it was changed in place
         return difference
     warn_of_constructor(type(value), ConstructorProblem(field, difference.reason))
     return None
@@ -244,7 +241,7 @@ def _fields(model: Annotation) -> list[Member]:
         if field.exclude:
             raise ConversionError("has exclude=True, so it would be lost", f".{name}")
         hint = _without_metadata(model, field.annotation)
-        members.append(Member(name, hint, field.is_required(), is_hidden=not field.repr))
+        members.append(Member(name, hint, field.is_required()))
     return members
 
 
@@ -303,21 +300,23 @@ def _validated(model: Annotation, values: dict[str, object]) -> object:
     except (RecursionError, MemoryError):
         raise
     except Exception as error:
-        rejected = f"{model.__name__} rejected the values"
-        raise ConversionError(
-            f"{rejected}: {_problem(error)}", redacted=f"{rejected} with {type(error).__name__}"
-        ) from error
+        raise _rejection(model, error) from error
 
 
 def _has_aliases(model: Annotation) -> bool:
     return any(field.validation_alias or field.alias for field in model.model_fields.values())
 
 
-def _problem(error: Any) -> str:  # noqa: ANN401  # a ValidationError, or any error of a validator
+def _rejection(model: Annotation, error: Any) -> ConversionError:  # noqa: ANN401  # of a validator
+    rejected = f"{model.__name__} rejected the values with"
     if not hasattr(error, "error_count"):
-        return str(error)
+        return ConversionError(f"{rejected} {describe_failure(error)}")
     first = error.errors()[0]
-    return ": ".join(filter(None, (".".join(map(str, first["loc"])), first["msg"])))
+    cause = first.get("ctx", {}).get("error")
+    reason = describe_failure(cause) if isinstance(cause, Exception) else first["type"]
+    # The rest of the location may be a dict key.
+    path = "".join(f".{name}" for name in first["loc"][:1] if name in model.model_fields)
+    return ConversionError(f"{rejected} {reason}", path)
 
 
 def _difference(value: Any, restored: Any) -> ConversionError | None:  # noqa: ANN401  # models

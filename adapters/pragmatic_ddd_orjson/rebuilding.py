@@ -7,14 +7,8 @@ from typing import Any
 import attrs
 import orjson
 
-from pragmatic_ddd.domain.constructor_check import (
-    Fields,
-    check_constructor,
-    is_minor_change,
-    is_read_here,
-)
+from pragmatic_ddd.domain.constructor_check import Fields, check_constructor, is_minor_change
 from pragmatic_ddd_orjson.hooks import ConversionError, Hooks, Read
-from pragmatic_ddd_orjson.job_payloads import in_job_payload
 
 # Nested instances are already checked. Checking them in each rebuild would take exponential time.
 _is_rebuilding: ContextVar[bool] = ContextVar("is_rebuilding", default=False)
@@ -40,17 +34,14 @@ class Rebuilder:
         """Return the written fields of an instance, or the error that rejects it."""
         if _is_rebuilding.get():
             return written
-        rejects = is_read_here.get() or in_job_payload.get()
         token = _is_rebuilding.set(True)
         try:
-            problem = check_constructor(self.owner, written, self._changes, rejects=rejects)
+            problem = check_constructor(self.owner, written, self._changes)
         finally:
             _is_rebuilding.reset(token)
         if problem is None:
             return written
-        error = ConversionError(problem.reason, f".{problem.field}" if problem.field else "")
-        error.__cause__ = problem.cause
-        return error
+        return ConversionError(problem.reason, f".{problem.field}" if problem.field else "")
 
     def _changes(self, written: Fields) -> Fields:
         if _UNWRITABLE in written.values():

@@ -30,6 +30,7 @@ from collections.abc import Callable, Iterable
 from decimal import Decimal
 from typing import Any
 
+from pragmatic_ddd.domain.failures import describe_failure
 from pragmatic_ddd.domain.typed_ids import (
     IdClass,
     id_text,
@@ -68,9 +69,7 @@ def text_hooks(
         equal: Compares a subclass instance with its round-tripped value.
         form: The ``format`` in its schema. By default it is named after the class.
     """
-    invalid = (
-        f"expected a valid {kind.__name__}{' with a time zone' if kind is dt.datetime else ''}"
-    )
+    expected = f"expected a valid {kind.__name__}"
 
     def write_text(value: object) -> object:
         if not isinstance(value, kind):
@@ -80,8 +79,10 @@ def text_hooks(
         try:
             text = write(value)
             is_exact = type(value) is kind or equal(read(text), value)
+        except ConversionError as error:
+            return error
         except (ValueError, ArithmeticError) as error:
-            return ConversionError(str(error), redacted=invalid)
+            return ConversionError(f"{expected}, but writing it raised {describe_failure(error)}")
         return text if is_exact else unwritable(value, kind.__name__)
 
     def read_text(raw: object, _: object) -> object:
@@ -90,10 +91,7 @@ def text_hooks(
         try:
             return read(raw)
         except (ValueError, ArithmeticError, LookupError, TypeError) as error:
-            detail = f": {error}" if isinstance(error, ValueError) else ""
-            raise ConversionError(
-                f"{raw[:60]!r:.60} is not a valid {kind.__name__}{detail}", redacted=invalid
-            ) from error
+            raise ConversionError(f"{expected}, got another string") from error
 
     return Hooks(write_text, read_text, fixed(type="string", format=form or f"x-{kind.__name__}"))
 
@@ -132,7 +130,9 @@ def typed_id_hooks(described: IdClass, plain: Hooks) -> Hooks:
         try:
             return described.wrap(value)
         except (TypeError, ValueError) as error:
-            raise ConversionError(str(error), redacted=f"expected a valid {name}") from error
+            raise ConversionError(
+                f"{name} rejected the value with {describe_failure(error)}"
+            ) from error
 
     return Hooks(write, read, plain.describe)
 
@@ -188,9 +188,7 @@ def _write_float(value: object) -> object:
         if _is_integer(value):
             return write_if_equal(value, int, int, _write_int)
         return write_if_equal(value, float, float, _write_float)
-    return (
-        value if math.isfinite(value) else ConversionError(f"expected a finite float, got {value}")
-    )
+    return value if math.isfinite(value) else ConversionError("expected a finite float")
 
 
 def _read_float(raw: object, kind: object) -> float:
@@ -199,13 +197,13 @@ def _read_float(raw: object, kind: object) -> float:
 
 def _finite(value: Decimal) -> Decimal:
     if not value.is_finite():
-        raise ValueError(f"expected a finite Decimal, got {value}")
+        raise ConversionError("expected a finite Decimal")
     return value
 
 
 def _checked_zone(value: dt.datetime) -> dt.datetime:
     if value.utcoffset() is None and not in_job_payload.get():
-        raise ValueError(f"{value.isoformat()} has no time zone: use an aware datetime")
+        raise ConversionError("the value has no time zone: use an aware datetime")
     return value
 
 
@@ -217,7 +215,7 @@ def _is_same_moment(moment: dt.datetime, other: dt.datetime) -> bool:
 
 def _write_time(value: dt.time) -> str:
     if value.tzinfo is not None and value.utcoffset() is None:
-        raise ValueError(f"expected a naive time or a fixed UTC offset, got {value!r}")
+        raise ConversionError("expected a naive time or a fixed UTC offset, got a named zone")
     return value.isoformat()
 
 
@@ -230,7 +228,7 @@ def _write_timedelta(value: dt.timedelta) -> str:
 def _read_timedelta(text: str) -> dt.timedelta:
     match = _SECONDS.fullmatch(text)
     if match is None:
-        raise ValueError("expected a duration in seconds, such as PT90.5S")
+        raise ConversionError("expected a duration in seconds, such as PT90.5S")
     sign, seconds, fraction = match.groups()
     microseconds = int(seconds) * 1_000_000 + int((fraction or "").ljust(6, "0"))
     return dt.timedelta(microseconds=-microseconds if sign else microseconds)
@@ -350,9 +348,7 @@ def _flag_hooks(kind: type[enum.Flag]) -> Hooks:
         try:
             return kind(_read_int(raw, int, kind.__name__))
         except ValueError as error:
-            raise ConversionError(
-                str(error), redacted=f"expected a valid {kind.__name__}"
-            ) from error
+            raise ConversionError(f"expected a valid {kind.__name__}, got another int") from error
 
     def describe(definitions: Definitions) -> Schema:
         schema = number.describe(definitions)

@@ -9,12 +9,13 @@ from attrs import validators
 
 from pragmatic_ddd.application.inputs.arguments import of_type
 from pragmatic_ddd.domain import DomainEvent, Job
+from pragmatic_ddd.domain.failures import describe_failure
 from pragmatic_ddd.errors import EventDeserializationError, EventSerializationError
 from pragmatic_ddd_orjson.classes import fields_of
 from pragmatic_ddd_orjson.converter import reportable
 from pragmatic_ddd_orjson.event_types import EventTypeRegistry
 from pragmatic_ddd_orjson.hooks import ConversionError, first_write_error
-from pragmatic_ddd_orjson.job_payloads import has_job_payload, in_job_payload
+from pragmatic_ddd_orjson.job_payloads import in_job_payload
 from pragmatic_ddd_orjson.limits import TOO_DEEP, exceeds_size
 from pragmatic_ddd_orjson.schemas import document
 
@@ -38,8 +39,8 @@ class OrjsonEventSerializer:
     limits on recursion and on the digits of an integer also apply. Parsing takes many times the
     memory of the text, and a ``MemoryError`` is retried like any other failure.
 
-    If a class has a field with ``repr=False`` or a custom ``repr`` at any depth, errors about it
-    contain no values. A class's own ``__repr__`` does not have this effect.
+    An error names the field and the types, but no value or dict key. If a validator or an upcaster
+    has failed, it gives the class and the place of that exception, without its message.
 
     Attributes:
         registry: The classes that can be read. Writing needs no registration, but a class cannot
@@ -59,7 +60,7 @@ class OrjsonEventSerializer:
     def serialize(self, event: DomainEvent) -> bytes:
         self.registry.check_writable(type(event))
         written: object = None
-        token = in_job_payload.set(has_job_payload(event))
+        token = in_job_payload.set(isinstance(event, Job))
         try:
             written = self.registry.codecs.hooks(type(event)).write(event)
             # Copied, because orjson's result keeps its whole buffer, which has at least 4 kB.
@@ -72,10 +73,9 @@ class OrjsonEventSerializer:
             )
         finally:
             in_job_payload.reset(token)
-        failure = reportable(failure, type(event))
         raise EventSerializationError(
             event.event_type, failure.path.removeprefix("."), failure.reason
-        ) from failure.__cause__
+        )
 
     def exceeds_size(self, event: DomainEvent, limit_bytes: int) -> bool:
         """Return whether the payload is certain to exceed a size, without building it."""
@@ -95,14 +95,12 @@ class OrjsonEventSerializer:
                 raw = self._upcast(raw, cls, event_version)
             event: DomainEvent = self.registry.codecs.hooks(cls).read(raw, cls)
         except (ConversionError, RecursionError) as error:
-            failure = reportable(error, cls)
+            failure = reportable(error)
         else:
             return event
         finally:
             in_job_payload.reset(token)
-        raise EventDeserializationError(
-            event_type, failure.path.removeprefix("."), failure.reason
-        ) from failure.__cause__
+        raise EventDeserializationError(event_type, failure.path.removeprefix("."), failure.reason)
 
     def knows(self, event_type: str) -> bool:
         return self.registry.knows(event_type)
@@ -142,9 +140,8 @@ class OrjsonEventSerializer:
             except MemoryError:
                 raise
             except Exception as error:
-                failed = f"upcaster from version {older} failed"
                 raise ConversionError(
-                    f"{failed}: {error!r}", redacted=f"{failed}: {type(error).__name__}"
+                    f"upcaster from version {older} failed with {describe_failure(error)}"
                 ) from error
             if not isinstance(raw, dict):
                 raise ConversionError(

@@ -22,6 +22,7 @@ from pragmatic_ddd.application.inputs.timestamp import parsed_timestamp
 from pragmatic_ddd.application.integration_event import IntegrationEvent
 from pragmatic_ddd.application.logs.log_fields import message_fields
 from pragmatic_ddd.domain.events import DomainEvent
+from pragmatic_ddd.domain.failures import describe_failure, rejected_field
 from pragmatic_ddd.errors import EventDeserializationError
 from pragmatic_ddd.ports import message_headers
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
@@ -88,20 +89,25 @@ def _override_metadata(event: DomainEvent, message: OutboxMessage) -> None:
     occurred_at = occurred_at_of(message)
     if occurred_at is not None:
         event.__dict__["occurred_at"] = occurred_at
+    _validate(event)
+
+
+def _validate(event: DomainEvent) -> None:
     try:
         attrs.validate(event)  # type: ignore[arg-type]  # FrozenModel made it an attrs class
     except (TypeError, ValueError) as error:
-        raise EventDeserializationError(message.event_type, "", str(error)) from error
+        field = rejected_field(error)
+        reason = f"{type(event).__name__} rejected the values with {describe_failure(error)}"
+    else:
+        return
+    raise EventDeserializationError(event.event_type, field, reason)
 
 
 def _fill_missing_metadata(event: DomainEvent, message: OutboxMessage) -> None:
     fields = event.__dict__
     if event.event_id != message.message_id:
         fields["event_id"] = message.message_id
-        try:
-            attrs.validate(event)  # type: ignore[arg-type]  # FrozenModel made it an attrs class
-        except ValueError as error:
-            raise EventDeserializationError(event.event_type, "event_id", str(error)) from error
+        _validate(event)
     if not event.aggregate_version:
         fields["aggregate_version"] = message.aggregate_version or 0
     if not event.event_index:

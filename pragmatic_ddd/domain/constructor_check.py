@@ -11,7 +11,6 @@ it.
 import math
 import re
 from collections.abc import Callable, Mapping
-from contextvars import ContextVar
 from typing import Any, NamedTuple
 
 import attrs
@@ -20,10 +19,6 @@ from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.domain.events import DomainEvent
 
 _misuse = MisuseLog(__name__)
-
-# Whether this application reads the value that is being written. It is not an argument, because it
-# has to pass through the user's own serializers and codecs, which may wrap ours.
-is_read_here: ContextVar[bool] = ContextVar("is_read_here", default=False)
 
 Fields = Mapping[str, object]
 # Passes stored fields to the constructor, and returns the stored form of those that it changed.
@@ -66,14 +61,10 @@ def has_custom_validator(kind: type) -> bool:
     return any(field.validator not in (None, *built_in) for field in fields)
 
 
-def check_constructor(
-    kind: type, stored: Fields, rebuild: Rebuild, *, rejects: bool
-) -> ConstructorProblem | None:
+def check_constructor(kind: type, stored: Fields, rebuild: Rebuild) -> ConstructorProblem | None:
     """Return the problem for which the caller must reject an instance, and log any other."""
-    if not rejects and _misuse.has_logged("constructor-changes-value", kind):
-        return None
     problem = _find_problem(kind, stored, rebuild)
-    if problem is None or (rejects and problem.is_certain):
+    if problem is None or problem.is_certain:
         return problem
     warn_of_constructor(kind, problem)
     return None

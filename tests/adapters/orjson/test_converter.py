@@ -57,9 +57,9 @@ def test_a_custom_class_uses_its_text_format() -> None:
 @pytest.mark.parametrize(
     ("value", "message"),
     [
-        ("1.10 EUR", "expected Money, got str '1.10 EUR'"),
-        (Money(Decimal("NaN"), "EUR"), "amount: expected a finite Decimal, got NaN"),
-        (Money(Decimal(1), "\ud800"), r"currency: '\\ud800' contains a lone surrogate"),
+        ("1.10 EUR", "expected Money, got str: convert the value"),
+        (Money(Decimal("NaN"), "EUR"), "amount: expected a finite Decimal$"),
+        (Money(Decimal(1), "\ud800"), "currency: the string contains a lone surrogate"),
     ],
 )
 def test_a_write_error_names_the_field(value: Money, message: str) -> None:
@@ -72,9 +72,9 @@ def test_a_write_error_names_the_field(value: Money, message: str) -> None:
 @pytest.mark.parametrize(
     ("raw", "message"),
     [
-        ({"amount": 1.1, "currency": "EUR"}, "amount: expected a Decimal string, got float 1.1"),
+        ({"amount": 1.1, "currency": "EUR"}, "amount: expected a Decimal string, got float$"),
         ({"amount": "1.10"}, "currency: is missing"),
-        ([], r"^expected Money, got list \[\]$"),
+        ([], r"^expected Money, got list$"),
     ],
 )
 def test_a_read_error_names_the_field(raw: object, message: str) -> None:

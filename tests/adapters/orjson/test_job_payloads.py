@@ -94,9 +94,6 @@ def test_events_columns_and_schemas_are_unaffected():
     assert SERIALIZER.schema_of(Update)["properties"] == SERIALIZER.schema_of(Updated)["properties"]
 
 
-def test_a_redeclared_occurred_at_still_needs_a_time_zone():
-    class Import(Job, name="payloads.import"):
-        occurred_at: dt.datetime
-
-    with pytest.raises(EventSerializationError, match="no time zone"):
-        written(Import(occurred_at=NAIVE))
+def test_the_time_of_a_job_itself_still_needs_a_time_zone():
+    with pytest.raises(ValueError, match="occurred_at must be a datetime with a time zone"):
+        Update(changes=Changes(), occurred_at=NAIVE)

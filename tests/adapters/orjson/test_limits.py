@@ -172,7 +172,8 @@ def reject_under_memory_cap():
     members = {
         r"numbers\[0\]": b'"numbers":[' + b"1.5," * count + b"1]",
         r"nodes\[0\].child": b'"nodes":[' + b'{"child":1},' * (count // 2) + b"{}]",
-        r"counts\['0'\]": b'"counts":{%s}' % b",".join(b'"%d":1.5' % n for n in range(count // 2)),
+        r"counts\[\.\.\.\]": b'"counts":{%s}'
+        % b",".join(b'"%d":1.5' % n for n in range(count // 2)),
         "nested too deeply": b'"nodes":[' + b'{"child":' * 1000 + b"null" + b"}" * 1000 + b"]",
         "invalid JSON": b'"plain":' + b"[" * count + b"]" * count,
     }

@@ -123,8 +123,8 @@ def test_additional_types_round_trip(
         ("box", Box(1), "box.item"),
         ("box", Box("a", ["b", 2]), "box.spare[1]"),
         ("int_box", Box(1), "int_box"),
-        ("anything", {"a": [1, (2,)]}, "anything['a'][1]"),
-        ("anything", {1: "a"}, "anything[1]"),
+        ("anything", {"a": [1, (2,)]}, "anything[...][1]"),
+        ("anything", {1: "a"}, "anything[...]"),
         ("anything", 2**64, "anything"),
         ("anything", uuid.UUID(int=1), "anything"),
         ("anything", [float("nan")], "anything[0]"),
@@ -149,8 +149,8 @@ def test_a_validation_error_of_a_nested_class_names_the_field(
     with pytest.raises(EventDeserializationError) as refusal:
         back(serializer, payload.replace(b'{"value":5}', b'{"value":500}'))
 
-    assert refusal.value.field == "percentage"
-    assert "500" in refusal.value.reason
+    assert refusal.value.field == "percentage.value"
+    assert refusal.value.reason == "Percentage rejected the values with ValueError"
 
 
 def test_a_validation_error_of_the_event_makes_the_payload_unreadable(

@@ -96,8 +96,8 @@ def _bound(kind: "sa.types.TypeEngine[Any]", value: object, dialect: str = "sqli
         (_CENTS, Decimal("1E+999999"), "has more than 5 digits"),
         (_CENTS, Decimal("1" * 5000), "has more than 5 digits"),
         (ExactDecimalType(20, 0), 10**18, "exceeds SQLite's limit of 18 digits"),
-        (_NOTES, "a text", "a column of Note: expected Note, got str 'a text'"),
-        (_NOTES, Note(7), "text: expected str, got int 7"),  # type: ignore[arg-type]  # intentional
+        (_NOTES, "a text", "a column of Note: expected Note, got str: convert"),
+        (_NOTES, Note(7), "text: expected str, got int: convert"),  # type: ignore[arg-type]  # intentional
         (_NOTES, Note("\ud800"), "text: .* contains a lone surrogate"),
         (_NOTES, Note("", math.inf), "weight: expected a finite float, got inf"),
     ],
@@ -232,9 +232,9 @@ def engine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[sa.Engine
         (
             _NOTES,
             """'{"text": 7}'""",
-            "a column of Note: the stored value cannot be decoded: text: expected str, got int 7",
+            "a column of Note: the stored value cannot be decoded: text: expected str, got int",
         ),
-        (_NOTES, "'[]'", r"the stored value cannot be decoded: expected Note, got list \[\]"),
+        (_NOTES, "'[]'", r"the stored value cannot be decoded: expected Note, got list"),
     ],
 )
 def test_an_invalid_stored_value_raises_on_read(

@@ -85,7 +85,7 @@ def test_a_subscribed_event_fails_its_command_with_the_field_and_the_remedy():
             assert session.get(root, 1) is None
 
 
-def test_a_service_that_only_publishes_warns_once_and_a_subscribing_one_still_rejects(caplog):
+def test_a_service_that_only_publishes_rejects_it_too():
     event = a_wrong_event()
     serializer = OrjsonEventSerializer(EventTypeRegistry(type(event)))
 
@@ -93,37 +93,32 @@ def test_a_service_that_only_publishes_warns_once_and_a_subscribing_one_still_re
         serialize = serializer.serialize
         deserialize = serializer.deserialize
 
-    delivered(event, subscribes=False, serializer=Wrapper())
-    with pytest.raises(EventSerializationError):
-        delivered(event, serializer=Wrapper())
-    delivered(event, subscribes=False, serializer=Wrapper())
-
-    assert warning_codes(caplog).count(CODE) == 1
+    with pytest.raises(EventSerializationError, match="constructor of Amount"):
+        delivered(event, subscribes=False, serializer=Wrapper())
 
 
-def test_hand_wiring_and_a_codec_outside_a_column_warn_and_write_the_value(caplog):
+def test_hand_wiring_and_a_codec_outside_a_column_reject_it_too():
     amount = converting(int, to_cents)
 
-    payload = OrjsonEventSerializer(EventTypeRegistry()).serialize(a_wrong_event())
+    with pytest.raises(EventSerializationError, match="constructor of Amount"):
+        OrjsonEventSerializer(EventTypeRegistry()).serialize(a_wrong_event())
+    with pytest.raises(ValueError, match="constructor of Amount"):
+        ValueCodecs().codec(amount).to_json(amount(1))
 
-    assert b'[{"cents":1250}]' in payload
-    assert ValueCodecs().codec(amount).to_json(amount(1)) == {"cents": 100}
-    assert warning_codes(caplog) == [CODE, CODE]
 
-
-def test_a_pydantic_validator_that_changes_a_list_in_place_can_still_be_published(caplog):
+def test_a_pydantic_validator_that_extends_a_list_in_place_is_rejected():
     class Route(pydantic.BaseModel):
         stops: Annotated[
             list[int], pydantic.BeforeValidator(lambda stops: stops.append(0) or stops)
         ]
 
-    assert ValueCodecs().codec(Route).to_json(Route(stops=[])) == {"stops": [0]}
-    assert warning_codes(caplog) == [CODE]
+    with pytest.raises(ValueError, match="stops: the validators of Route would change it"):
+        ValueCodecs().codec(Route).to_json(Route(stops=[]))
 
 
-def test_an_events_own_converter_is_checked_without_revealing_a_hidden_value():
+def test_an_events_own_converter_is_checked_without_revealing_its_value():
     class Issued(DomainEvent, name="test.issued"):
-        token: uuid.UUID = attrs.field(converter=uuid.UUID, repr=False)
+        token: uuid.UUID = attrs.field(converter=uuid.UUID)
 
     token = str(uuid.uuid4())
     with pytest.raises(EventSerializationError, match="would raise AttributeError") as caught:
