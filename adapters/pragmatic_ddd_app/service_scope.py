@@ -27,27 +27,34 @@ import punq
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
-from pragmatic_ddd._misuse import MisuseLog
-from pragmatic_ddd.application.diagnosis import Problem, warning
+from pragmatic_ddd.application.diagnosis import Problem
 from pragmatic_ddd.errors import ConfigurationError, SubscriptionError
 from pragmatic_ddd_app.async_unit_of_work import AsyncUnitOfWork
 from pragmatic_ddd_sqlalchemy import SqlAlchemyUnitOfWork
 
-_misuse = MisuseLog(__name__)
-
-SINGLETON_PROBLEM = Problem(
+_SINGLETON_PROBLEM = Problem(
     "depends on a singleton that takes a handler's session, unit of work or "
     "MessageContext, which last for one event",
     "register it without a scope",
 )
-_SHARED_ADVICE = "register it without a scope or an instance, unless it commits its own writes"
+_SHARED_SESSION_FIX = (
+    "register it without a scope or an instance; if it only reads, or commits its own writes, give "
+    "it a sessionmaker instead"
+)
+_SHARED_CONTAINER_FIX = (
+    "register it without a scope; if it needs no session, create it with your own container, and "
+    "register it with instance="
+)
 
 _SESSIONS = (Session, AsyncSession, SqlAlchemyUnitOfWork, AsyncUnitOfWork)
 _COLLECTIONS = (list, tuple, set, frozenset, dict, deque)
 _WRAPPERS = (*_COLLECTIONS, types.MethodType, types.CellType, functools.partial)
 # These lead to much of the process, including the sessions of other threads.
 _OPAQUE_TYPES = (type, types.ModuleType, punq.Container, *_SESSIONS)
-_OPAQUE_PACKAGES = frozenset({"asyncio", "logging", "pragmatic_ddd_app", "sqlalchemy", "threading"})
+# A mock of unittest only records the sessions that it was called with.
+_OPAQUE_PACKAGES = frozenset(
+    {"asyncio", "logging", "pragmatic_ddd_app", "sqlalchemy", "threading", "unittest"}
+)
 
 CallValues = Mapping[type, Callable[[], object]]
 Create = Callable[[punq.Container], object]
@@ -104,13 +111,12 @@ class SingletonCheck:
 
     Attributes:
         passed: The services that need no further check.
-        rejected: The services that depend on such a singleton.
-        warnings: The shared objects that may or may not lose writes.
+        rejected: The services that depend on such a singleton, or on any shared object that keeps
+            a session, and why.
     """
 
     passed: set[Hashable] = attrs.Factory(set)
-    warnings: set[Problem] = attrs.Factory(set)
-    rejected: set[Hashable] = attrs.Factory(set)
+    rejected: dict[Hashable, Problem] = attrs.Factory(dict)
     _kept_values: list[object] = attrs.Factory(list)
     _lock: contextlib.AbstractContextManager[object] = attrs.Factory(threading.RLock)
 
@@ -121,11 +127,11 @@ class SingletonCheck:
 
     def run(
         self, service: Hashable, parent: punq.Container, values: CallValues, create: Create
-    ) -> Trial | None:
-        """Return a trial of the service, or ``None`` if it depends on such a singleton."""
+    ) -> Trial | Problem:
+        """Return a trial of the service, or the problem for which it is rejected."""
         with self._lock:
             if service in self.rejected:
-                return None
+                return self.rejected[service]
             first = Trial.run(parent, values, create)
             second = Trial.run(parent, values, create)
             for trial in (first, second):
@@ -138,15 +144,14 @@ class SingletonCheck:
                 or _keeps_transient_service(first, second)
                 or _holders(second.service, self._kept_values)
             ):
-                self.rejected.add(service)
+                self.rejected[service] = _SINGLETON_PROBLEM
                 self._kept_values += [value for _, value in first.used]
-                return None
+                return _SINGLETON_PROBLEM
             if second.error is None:
+                if problem := _sharing_problem(first, second, values):
+                    self.rejected[service] = problem
+                    return problem
                 self.passed.add(service)
-                for text in _sharing_problems(first, second, values):
-                    problem = warning(text, _SHARED_ADVICE)
-                    self.warnings.add(problem)
-                    _misuse.always("shared-service").warn("%s", problem)
             return second
 
 
@@ -208,9 +213,9 @@ class _InjectedContainer(punq.Container):
         # A trial could use up an argument, such as an iterator.
         if self._check is not None and not arguments and request not in self._check.passed:
             trial = self._check.run(request, self._child, self._values, create)
-            if trial is None:
+            if isinstance(trial, Problem):
                 name = getattr(service, "__qualname__", service)
-                raise SubscriptionError(f"service {name} {SINGLETON_PROBLEM}")
+                raise SubscriptionError(f"service {name} {trial}")
             if trial.error is not None:
                 raise trial.error
         return create(self._child)
@@ -229,21 +234,27 @@ def _keeps_transient_service(first: Trial, second: Trial) -> bool:
     return any(type(holder) in old_classes for holder in holders if id(holder) not in old_ids)
 
 
-def _sharing_problems(first: Trial, second: Trial, values: CallValues) -> set[str]:
-    """Describe the objects of both trials that keep a session, or a container that provides one."""
+def _sharing_problem(first: Trial, second: Trial, values: CallValues) -> Problem | None:
+    """Describe an object of both trials that keeps a session, or a container that provides one."""
     old = _reachable(first.service)
+    provided = [provide() for provide in values.values()]
     # Both trials have the same session, so what is cached on it only appears to be shared.
-    of_call = _reachable([_attribute_values(provide()) for provide in values.values()])
-    kinds = {"a session": _SESSIONS, "the punq.Container": (_InjectedContainer,)}
-    return {
-        f"service {type(second.service).__qualname__}: all events share one "
-        f"{type(holder).__qualname__} that keeps {kind}, so no handler commits its writes"
-        for key, holder in _reachable(second.service).items()
-        if key in old and key not in of_call
-        for reference in _references(holder)
-        for kind, classes in kinds.items()
-        if issubclass(type(reference), classes)
-    }
+    of_call = _reachable([*provided, *map(_attribute_values, provided)])
+    for key, holder in _reachable(second.service).items():
+        for reference in _references(holder) if key in old and key not in of_call else ():
+            # The caller of a command may have created the service with the session that it joins.
+            if issubclass(type(reference), _SESSIONS) and id(reference) not in of_call:
+                kind, fix = "a session", _SHARED_SESSION_FIX
+            elif type(reference) is _InjectedContainer:
+                kind, fix = "the punq.Container", _SHARED_CONTAINER_FIX
+            else:
+                continue
+            return Problem(
+                f"shares one {type(holder).__qualname__} among all events, which keeps {kind}, so "
+                "no handler would commit its writes",
+                fix,
+            )
+    return None
 
 
 def _holders(service: object, values: Iterable[object]) -> list[object]:

@@ -1,15 +1,13 @@
 """An event encoding that rejects, before the commit, an event that could not be delivered."""
 
-from collections.abc import Callable, Container
+from collections.abc import Callable
 
 import attrs
 
 from pragmatic_ddd.application.outbox import EventEncoding
 from pragmatic_ddd.domain import DomainEvent
-from pragmatic_ddd.domain.constructor_check import is_read_here
 from pragmatic_ddd.errors import EventSerializationError
 from pragmatic_ddd.ports import OutboxMessage
-from pragmatic_ddd.ports.message_headers import PAYLOAD_ENCODING
 from pragmatic_ddd_app.declarations.read_model_effects import reject_in_read_model
 from pragmatic_ddd_app.declarations.subscription import unlisted_event_advice
 
@@ -20,19 +18,15 @@ class ApplicationEncoding(EventEncoding):
 
     Attributes:
         event_names: The stable names of the application's events.
-        read_events: The classes that it reads itself. It grows as subscribers are declared.
         has_custom_serializer: Whether the program has given the serializer.
         size_remedy: How to send a larger event.
         check: Raises ``EventSerializationError`` for a message that cannot be sent, and may warn.
-        uses_cdc: Whether a connector sends the stored payloads, which it cannot decode.
     """
 
     event_names: frozenset[str]
-    read_events: Container[type[DomainEvent]] = attrs.field(default=(), eq=False)
     has_custom_serializer: bool = False
     size_remedy: str
     check: Callable[[OutboxMessage], None] | None = None
-    uses_cdc: bool = False
 
     def encode(self, event: DomainEvent, *, aggregate_type: str) -> OutboxMessage:
         reject_in_read_model("raise or schedule an event")
@@ -42,18 +36,7 @@ class ApplicationEncoding(EventEncoding):
             if self.has_custom_serializer:
                 reason += ". Your serializer's EventTypeRegistry must list it too"
             raise EventSerializationError(event.event_type, "", reason)
-        token = is_read_here.set(type(event) in self.read_events)
-        try:
-            message = super().encode(event, aggregate_type=aggregate_type)
-        finally:
-            is_read_here.reset(token)
-        if self.uses_cdc and PAYLOAD_ENCODING in message.headers:
-            reason = (
-                f"{type(self.serializer).__name__} wrote binary data (empty, not UTF-8, or with "
-                "NUL), which change data capture cannot send: write text, or set outbox.mode "
-                "to relay"
-            )
-            raise EventSerializationError(event.event_type, "", reason)
+        message = super().encode(event, aggregate_type=aggregate_type)
         if self.check is not None:
             self.check(message)
         return message

@@ -9,7 +9,6 @@ from typing import Any, NoReturn, TypeAlias
 import attrs
 import punq
 
-from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.inputs.arguments import check_type
 from pragmatic_ddd.application.outbox import EagerPoolConfig, EventEncoding, OutboxRelayConfig
 from pragmatic_ddd.domain.annotations import signature_of
@@ -28,8 +27,6 @@ from pragmatic_ddd_local import InMemoryEventManager
 from pragmatic_ddd_orjson import EventTypeRegistry
 from pragmatic_ddd_punq.core_services import Registration, registered_classes, registrations_of
 
-_misuse = MisuseLog(__name__)
-
 _Options: TypeAlias = Mapping[str, Any]  # the constructor checks the type of each
 
 _ARGUMENTS: dict[type, str] = {
@@ -42,9 +39,9 @@ _ARGUMENTS: dict[type, str] = {
 _EVENT_MANAGER_ARGUMENTS = ("event_manager", "broker")
 # What a hand-wired root may register, and what takes its place in an application.
 _HAND_WIRED_PARTS: dict[type, str] = {
-    EventEncoding: "register an IEventSerializer, and pass headers=",
-    OutboxRelayConfig: "use the outbox.* settings",
-    EagerPoolConfig: "use the outbox.eager.* settings",
+    EventEncoding: "remove it, register an IEventSerializer, and pass headers=",
+    OutboxRelayConfig: "remove it, and use the outbox.* settings",
+    EagerPoolConfig: "remove it, and use the outbox.eager.* settings",
 }
 
 
@@ -70,7 +67,7 @@ def options_with_ports(options: _Options, ports: punq.Container) -> Iterator[_Op
             completed[argument] = TopicsInPorts(functools.partial(_resolve, ports, port))
         else:
             completed[argument] = _resolve(ports, port)
-    _warn_of_unused_parts(completed, ports)
+    _check_parts_are_used(completed, ports)
     yield completed
     if registration and not is_custom:
         # As a singleton, so that register_core_services also reports this error.
@@ -110,18 +107,22 @@ def _check_registered_as_ports(options: _Options, ports: punq.Container) -> None
             raise ConfigurationError([problem])
 
 
-def _warn_of_unused_parts(completed: _Options, ports: punq.Container) -> None:
+def _check_parts_are_used(completed: _Options, ports: punq.Container) -> None:
+    """Reject the parts of a hand-wired root that an application does not read."""
     fixes = dict(_HAND_WIRED_PARTS)
     if completed.get("serializer") is None:
         fixes[EventTypeRegistry] = "also register OrjsonEventSerializer as IEventSerializer"
     if completed["event_manager"] is None:
         for config_class in filter(is_broker_config, registered_classes(ports)):
             fixes[config_class] = "register that broker's class as IEventManager, without broker="
-    for part, fix in fixes.items():
-        if _registration(ports, part):
-            _misuse.always("ignored-port").warn(
-                "the application does not use the %s in ports: %s", part.__name__, fix
-            )
+    problems = [
+        f"the application would not use the {part.__name__} in ports: {fix}. If only your own code "
+        "needs it, pass the container as container=, and each port as its argument"
+        for part, fix in fixes.items()
+        if _registration(ports, part)
+    ]
+    if problems:
+        raise ConfigurationError(problems)
 
 
 def _event_manager_argument(ports: punq.Container, registration: Registration) -> object:

@@ -393,12 +393,10 @@ def test_a_topic_without_a_broker_fails_the_start_or_warns_if_there_are_subscrib
         assert "broker is None: events reach only the subscribers" in caplog.text
 
 
-@pytest.mark.parametrize("arguments", [{}, {"topic": "shop"}, {"group": "billing"}])
-def test_the_start_warns_of_arguments_that_a_custom_event_manager_ignores(
-    engine, caplog, arguments
-):
+@pytest.mark.parametrize("arguments", [{}, {"group": "billing"}])
+def test_the_start_warns_of_a_group_that_a_custom_event_manager_ignores(engine, caplog, arguments):
     with an_app(engine, event_manager=custom_broker("shop"), **arguments):
-        assert ("topic and group have no effect" in caplog.text) == bool(arguments)
+        assert ("group does not reach" in caplog.text) == bool(arguments)
 
 
 @pytest.mark.service("mariadb")

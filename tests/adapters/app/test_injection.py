@@ -299,11 +299,27 @@ def test_a_parameter_that_cannot_be_served_is_rejected_at_once(engine, handler, 
         an_app(engine).subscriber("it")(handler)
 
 
-def test_depends_as_a_default_gets_a_warning(engine, caplog):
-    @an_app(engine).subscriber("receipt")
+def test_depends_as_a_default_is_rejected_at_the_declaration(engine):
     def handle(event: Paid, mailer: Mailer = Depends(Mailer)): ...  # noqa: B008
 
-    assert "FastAPI does not resolve parameter 'mailer'" in caplog.text
+    with pytest.raises(SubscriptionError, match="parameter 'mailer' has a Depends default"):
+        an_app(engine).subscriber("receipt")(handle)
+
+
+def test_a_subscriber_can_call_a_route_that_has_a_depends_default(engine, outbox_tester):
+    app = an_app(engine, container=container_of(Mailer))
+    mailers = []
+
+    def route(order_id: str, mailer: Mailer = Depends(Mailer)):  # noqa: B008
+        mailers.append(mailer)
+
+    @app.subscriber("receipt")
+    def handle(event: Paid, mailer: Mailer):
+        route(event.aggregate_id, mailer)
+
+    outbox_tester(app).deliver(Paid(aggregate_id="1", cents=1))
+
+    assert list(map(type, mailers)) == [Mailer]
 
 
 def test_the_tester_overrides_a_service_inside_a_singleton_for_one_test(engine, outbox_tester):

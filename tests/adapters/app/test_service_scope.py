@@ -4,6 +4,7 @@ import functools
 import gc
 import itertools
 import weakref
+from unittest import mock
 
 import attrs
 import punq
@@ -12,6 +13,7 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 
 from pragmatic_ddd import IUnitOfWork
+from pragmatic_ddd.application.diagnosis import Severity
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_app import MessageContext
 from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS
@@ -151,17 +153,42 @@ def test_the_check_does_not_use_up_an_argument(in_handler):
     in_handler(use)
 
 
-def test_a_singleton_with_the_container_works_with_a_warning(container, in_handler, caplog):
+def test_a_singleton_with_the_container_of_a_call_is_rejected(app, container):
     container.register(Mediator, scope=punq.Scope.singleton)
+    subscribe(app, container, service_class(mediator=Mediator))
 
-    def use(injected, _):
-        with injected.resolve(orm.Session) as session, session.begin():
-            assert session.scalar(sa.select(1)) == 1
+    with pytest.raises(SubscriptionError, match=r"keeps the punq\.Container"), app:
+        pass
 
-    in_handler(use)
-    in_handler(use)
 
-    assert "keeps the punq.Container" in caplog.text
+def test_a_shared_service_can_keep_the_programs_container_and_a_sessionmaker(app, container):
+    sessions = orm.sessionmaker(app.engine)
+    container.register(Mediator, instance=Mediator(container))
+    container.register(orm.sessionmaker, instance=sessions)
+    prices = service_class(sessions=orm.sessionmaker, mediator=Mediator)
+    container.register(prices, scope=punq.Scope.singleton)
+
+    def read(service: prices):
+        with service.sessions() as session:
+            return session.scalar(sa.select(1))
+
+    assert app.execute(read) == 1
+
+
+def test_a_mock_that_has_recorded_a_session_is_accepted(app, container):
+    container.register(Mailer, instance=mock.Mock())
+    receipts = service_class(mailer=Mailer)
+    container.register(receipts)
+
+    def send(session: orm.Session, mailer: Mailer):
+        mailer.send(session)
+
+    def count(service: receipts):
+        return service.mailer.send.call_count
+
+    app.execute(send)
+
+    assert app.execute(count) == 1
 
 
 @pytest.mark.parametrize(
@@ -187,7 +214,7 @@ def test_a_singleton_that_keeps_a_repository_indirectly_is_rejected(app, contain
         pass
 
 
-def test_a_singleton_with_its_own_session_causes_a_warning(app, container, caplog):
+def test_a_singleton_with_its_own_session_is_rejected(app, container):
     container.register(orm.Session, instance=orm.Session())
     container.register(Parcels, scope=punq.Scope.singleton).resolve(Parcels)
     metadata = sa.MetaData()
@@ -195,10 +222,12 @@ def test_a_singleton_with_its_own_session_causes_a_warning(app, container, caplo
     metadata.create_all(app.engine)
     subscribe(app, container, Packing)
 
-    assert "keeps a session" in str(app.run_checks(skip=set(CHECKS) - {"subscribers"}))
-    caplog.clear()
-    with app:
-        assert "keeps a session" in caplog.text
+    results = app.run_checks(skip=set(CHECKS) - {"subscribers"})
+    findings = [finding for result in results for finding in result.findings]
+    (error,) = [finding for finding in findings if finding.severity is Severity.ERROR]
+    assert "keeps a session" in error.problem
+    with pytest.raises(SubscriptionError, match=r"keeps a session.* sessionmaker"), app:
+        pass
 
 
 def test_objects_that_are_safe_to_share_cause_no_warning(app, container, caplog):

@@ -1,12 +1,12 @@
-"""An application reports the ports and broker settings that it ignores, and no others."""
+"""An application rejects the ports that it would ignore, and reports such broker settings."""
 
 from decimal import Decimal
-from pathlib import Path
 
 import punq
 import pytest
 
 from pragmatic_ddd.application.configuration import MappingConfigurationSource
+from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports import (
     IConfigurationSource,
     IEventManager,
@@ -47,29 +47,51 @@ def start_and_stop(app):
         (IEventManager, InMemoryEventManager, "event_manager="),
     ],
 )
-def test_a_port_that_is_only_in_the_container_is_reported(engine, caplog, port, factory, argument):
-    start_and_stop(an_app(engine, container=punq.Container().register(port, factory)))
-
-    assert warning_codes(caplog) == ["ignored-port"]
-    assert argument in caplog.text
+def test_a_port_that_is_only_in_the_container_is_rejected(engine, port, factory, argument):
+    with pytest.raises(ConfigurationError, match=f"{port.__name__} .* {argument}"):
+        an_app(engine, container=punq.Container().register(port, factory))
 
 
-def test_outbox_settings_that_are_only_in_the_container_are_reported(engine, caplog):
+def test_outbox_settings_that_are_only_in_the_container_are_rejected(engine):
     settings = MappingConfigurationSource({"outbox.grace": "1h"})
     container = punq.Container().register(IConfigurationSource, instance=settings)
 
-    start_and_stop(an_app(engine, container=container))
-
-    assert warning_codes(caplog) == ["ignored-port"]
-    assert "settings=" in caplog.text
+    with pytest.raises(ConfigurationError, match="settings="):
+        an_app(engine, container=container, settings=None)
 
 
-def test_a_second_serializer_of_the_same_class_is_reported(engine, caplog):
-    container = punq.Container().register(IEventSerializer, instance=a_serializer())
+@pytest.mark.parametrize(
+    ("port", "adapter", "arguments"),
+    [
+        (IEventSerializer, a_serializer(), {"serializer": a_serializer()}),
+        (IEventMetrics, CountingMetrics(), {"metrics": CountingMetrics()}),
+        (
+            IConfigurationSource,
+            MappingConfigurationSource({"outbox.grace": "1h"}),
+            {"settings": {}},
+        ),
+        (
+            IEventManager,
+            InMemoryEventManager(a_serializer()),
+            {"event_manager": InMemoryEventManager},
+        ),
+    ],
+)
+def test_a_shared_container_may_have_another_adapter_than_the_argument(
+    engine, caplog, port, adapter, arguments
+):
+    container = punq.Container().register(port, instance=adapter)
 
-    start_and_stop(an_app(engine, container=container, serializer=a_serializer()))
+    start_and_stop(an_app(engine, container=container, **arguments))
 
-    assert warning_codes(caplog) == ["ignored-port"]
+    assert warning_codes(caplog) == []
+
+
+def test_a_topic_that_a_custom_event_manager_would_ignore_is_rejected(engine):
+    manager = CustomBroker(a_serializer(), topics_with("shop"))
+
+    with pytest.raises(ConfigurationError, match="topic has no effect"):
+        an_app(engine, event_manager=manager, topic="orders")
 
 
 @pytest.mark.parametrize("scope", punq.Scope)
@@ -134,42 +156,42 @@ class OwnCodecs(ValueCodecs):
     pass
 
 
-def with_own_codecs(formatted=Decimal):
-    codecs = ValueCodecs(text_formats={formatted: TextFormat(write=str, read=formatted)})
+def with_own_codecs():
+    codecs = ValueCodecs(text_formats={Decimal: TextFormat(write=str, read=Decimal)})
     return OrjsonEventSerializer(EventTypeRegistry(Paid, Shipped, codecs=codecs))
-
-
-def with_other_codecs():
-    return with_own_codecs(Path)
 
 
 def with_a_subclass_of_the_codecs():
     return OrjsonEventSerializer(EventTypeRegistry(Paid, Shipped, codecs=OwnCodecs()))
 
 
-@pytest.mark.parametrize(
-    ("for_manager", "for_application", "is_reported"),
-    [
-        (of_another_class, None, True),
-        (of_another_class, a_serializer, True),
-        (of_another_class, of_another_class, False),
-        (with_own_codecs, None, True),
-        (with_own_codecs, with_own_codecs, False),
-        (with_own_codecs, with_other_codecs, True),
-        (with_a_subclass_of_the_codecs, None, True),
-        (a_serializer, None, False),
-    ],
+own_serializers = pytest.mark.parametrize(
+    "own", [of_another_class, with_own_codecs, with_a_subclass_of_the_codecs]
 )
-def test_a_serializer_that_only_the_event_manager_has_is_reported(
-    engine, caplog, *, for_manager, for_application, is_reported
-):
-    app = an_app(
-        engine,
-        event_manager=CustomBroker(for_manager(), topics_with("shop")),
-        serializer=for_application and for_application(),
-        roles=[],  # a process that only writes is the one that encodes
-    )
 
-    start_and_stop(app)
 
-    assert warning_codes(caplog) == (["serializer-not-shared"] if is_reported else [])
+@own_serializers
+def test_a_serializer_that_only_the_event_manager_has_is_rejected(engine, own):
+    manager = CustomBroker(own(), topics_with("shop"))
+
+    with pytest.raises(ConfigurationError, match=r"only the event manager has .* serializer="):
+        an_app(engine, event_manager=manager, roles=[])  # a process that only writes encodes too
+
+
+@own_serializers
+@pytest.mark.parametrize("is_shared", [True, False])
+def test_an_explicit_serializer_is_used_whatever_the_event_manager_has(engine, own, is_shared):
+    manager = CustomBroker(own(), topics_with("shop"))
+    serializer = manager.serializer if is_shared else a_serializer()
+
+    app = an_app(engine, event_manager=manager, serializer=serializer)
+
+    assert app.outbox.encoding.serializer is serializer
+
+
+def test_the_event_manager_may_have_its_own_default_serializer(engine, caplog):
+    manager = CustomBroker(a_serializer(), topics_with("shop"))
+
+    start_and_stop(an_app(engine, event_manager=manager, roles=[]))
+
+    assert warning_codes(caplog) == []

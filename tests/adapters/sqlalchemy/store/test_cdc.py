@@ -7,13 +7,20 @@ import datetime as dt
 import pytest
 import sqlalchemy as sa
 
+from pragmatic_ddd import DomainEvent
 from pragmatic_ddd.application.diagnosis import Severity
-from pragmatic_ddd.application.outbox import EagerOutboxPublisher, OutboxRelay, OutboxRelayConfig
+from pragmatic_ddd.application.outbox import (
+    EagerOutboxPublisher,
+    EventEncoding,
+    OutboxRelay,
+    OutboxRelayConfig,
+)
 from pragmatic_ddd.errors import ConfigurationError, EventSerializationError, OutboxStoreError
 from pragmatic_ddd.ports import Delivered, FailedTry, OutboxStatus
 from pragmatic_ddd.testing.faults import ScriptedPublisher
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, a_reservation
-from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_archive_table
+from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
+from pragmatic_ddd_sqlalchemy import SqlAlchemyOutbox, SqlAlchemyOutboxStore, outbox_archive_table
 from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
 from pragmatic_ddd_sqlalchemy.operations import MessageFilter, OutboxOperations
 from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS, DatabaseChecks
@@ -214,6 +221,31 @@ def test_an_event_that_is_too_large_with_its_headers_is_rejected_before_the_comm
     with pytest.raises(EventSerializationError, match="connector accepts at most 3000"):
         store.store([a_message(), a_message(payload=payload, headers={"k": "é" * 100})])
 
+    assert len(rows(store)) == 1
+
+
+class Packed(DomainEvent, name="test.packed"):
+    pass
+
+
+class BinarySerializer(OrjsonEventSerializer):
+    content_type = "application/octet-stream"
+
+    def serialize(self, event):
+        return b"\xff"
+
+
+@pytest.mark.parametrize("mode", ["switching", "cdc"])
+def test_an_outbox_that_is_wired_by_hand_rejects_a_new_binary_payload(outbox, mode):
+    encoding = EventEncoding(serializer=BinarySerializer(EventTypeRegistry(Packed)))
+    store, event = store_of(outbox, mode), Packed(aggregate_id="1")
+    wired = SqlAlchemyOutbox(store=store, encoding=encoding)
+
+    with pytest.raises(EventSerializationError, match="change data capture cannot send"):
+        wired.encoding.encode(event, aggregate_type="parcel")
+
+    # A relay's outbox may share the encoding, and what it has encoded, such as a timer, is kept.
+    store.store([encoding.encode(event, aggregate_type="parcel")])
     assert len(rows(store)) == 1
 
 
