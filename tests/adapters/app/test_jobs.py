@@ -211,12 +211,13 @@ def test_the_catalogue_does_not_list_a_job_as_published():
     assert published == {"durable.step": True, "durable.write": False}
 
 
-def test_a_job_that_is_enqueued_after_the_last_commit_is_reported(app, caplog):
-    with app.session() as session:
-        session.commit()
-        enqueue(session, Write(label="late"))
+def test_a_job_that_is_enqueued_after_the_last_commit_is_reported(app):
+    session = app.session()
+    session.commit()
+    enqueue(session, Write(label="late"))
 
-    assert "job durable.write was discarded" in caplog.text
+    with pytest.raises(UnitOfWorkError, match=r"job durable\.write was discarded"):
+        session.close()
 
 
 @pytest.mark.parametrize("ending", ["commit", "rollback", "exception"])

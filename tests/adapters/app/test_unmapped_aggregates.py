@@ -401,11 +401,21 @@ def commit_without_session(app, transactions, tab):
         work.commit()
 
 
-@pytest.mark.parametrize("is_same_engine", [True, False])
-def test_outbox_unit_of_work_joins_the_repository_or_warns(app, tmp_path, caplog, is_same_engine):
+def test_outbox_unit_of_work_rejects_a_repository_on_another_engine(app, tmp_path):
     other = new_app(sa.create_engine(f"sqlite:///{tmp_path}/other.db", poolclass=sa.NullPool))
+    transactions = SqlAlchemyTransactionOperations(other.engine)
     tabs.create(other.engine)
-    transactions = SqlAlchemyTransactionOperations((app if is_same_engine else other).engine)
+
+    with pytest.raises(UnitOfWorkError, match="events of tab would be committed separately"):
+        commit_without_session(app, transactions, Tab(id=1).note(1))
+
+    assert stored(app) == ([], [])
+    with other.engine.connect() as connection:
+        assert connection.execute(tabs.select()).all() == []
+
+
+def test_outbox_unit_of_work_joins_the_repository(app):
+    transactions = SqlAlchemyTransactionOperations(app.engine)
 
     def store(tab):
         commit_without_session(app, transactions, tab)
@@ -416,8 +426,7 @@ def test_outbox_unit_of_work_joins_the_repository_or_warns(app, tmp_path, caplog
     with pytest.raises(LookupError):
         transactions.execute(lambda: store(Tab(id=2).note(1)))
 
-    assert len(stored(app)[1]) == (1 if is_same_engine else 2)
-    assert caplog.text.count("commits the events of tab separately") == (not is_same_engine)
+    assert len(stored(app)[1]) == 1
 
 
 def test_outbox_unit_of_work_joins_the_repository_on_the_testers_engine(

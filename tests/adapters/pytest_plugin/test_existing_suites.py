@@ -182,7 +182,10 @@ def test_events_on_an_engine_that_the_tester_was_not_given_are_reported(app, out
     create_tables(app, other)
     outbox_tester(app)
 
-    with pytest.warns(RuntimeWarning, match=r"outbox_tester\(app, engine=...\)"):
+    with (
+        pytest.warns(RuntimeWarning, match=r"outbox_tester\(app, engine=...\)"),
+        pytest.raises(UnitOfWorkError, match=r"outbox_tester\(app, engine=engine\)"),
+    ):
         buy(other)
     other.dispose()
 
