@@ -8,7 +8,6 @@ that the transaction has not written anyway, so a change to children adds at mos
 
 from sqlalchemy.orm import Session, attributes, object_mapper
 
-from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.domain.invariants import has_invariants
 from pragmatic_ddd_sqlalchemy.session.consistency.root_changes import RootChanges, UncheckedRoots
 from pragmatic_ddd_sqlalchemy.session.consistency.unchecked_roots import (
@@ -72,10 +71,6 @@ def touch_before_cascade(session: Session, stack: FrameStack) -> None:
         is_endangered = not tables.isdisjoint(state.mapper.tables) and root not in deleted
         if is_endangered and version_key(state.mapper) and stack.write_of(state) is None:
             touch(root)
-
-
-def touch_for_children(stack: FrameStack, root: AggregateRoot) -> None:
-    touch(root)
 
 
 def load_changed_roots(session: Session, stack: FrameStack) -> None:
