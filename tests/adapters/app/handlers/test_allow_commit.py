@@ -9,7 +9,7 @@ from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from pragmatic_ddd import AggregateRoot
-from pragmatic_ddd.errors import SubscriptionError
+from pragmatic_ddd.errors import SubscriptionError, UnitOfWorkError
 from pragmatic_ddd.ports import IUnitOfWork
 from pragmatic_ddd_app import Retry, Router
 from pragmatic_ddd_sqlalchemy import Versioned
@@ -229,7 +229,11 @@ def test_the_committed_events_of_an_aggregate_are_sent_without_a_poll(new_engine
     assert echoes == ["first"]
 
 
-def refresh(session, bell):
+def roll_back_and_refresh(session, bell):
+    with pytest.raises(UnitOfWorkError, match="cannot discard a change"):
+        session.refresh(bell)
+    session.rollback()
+    bell.tone = 2  # the committed events do not prevent discarding this
     session.refresh(bell)
 
 
@@ -245,7 +249,7 @@ def expunge_and_roll_back(session, bell):
 
 @pytest.mark.usefixtures("bells")
 @pytest.mark.parametrize("kind", [Bell, UnversionedBell])
-@pytest.mark.parametrize("discard", [refresh, expunge, expunge_and_roll_back])
+@pytest.mark.parametrize("discard", [roll_back_and_refresh, expunge, expunge_and_roll_back])
 def test_discarding_a_later_change_keeps_the_committed_events(app, database, kind, discard):
     echoes = collect_echoes(app)
 

@@ -53,7 +53,9 @@ class Line(Base):
     secret: orm.Mapped[str | None] = orm.mapped_column(Hashed)
     colour: orm.Mapped[str] = orm.mapped_column(default=lambda: "white")
     discount: orm.Mapped[int] = orm.mapped_column(server_default="0")
-    weight: orm.Mapped[float | None] = orm.mapped_column(sa.Float)
+    weight: orm.Mapped[float | None] = orm.mapped_column(
+        sa.Float().with_variant(sa.Float(24), "mysql", "mariadb")
+    )
     notes: orm.Mapped[list | None] = orm.mapped_column(sa.JSON)
     sku_length: orm.Mapped[int | None] = orm.mapped_column(
         sa.Computed("length(sku)", persisted=True)

@@ -22,6 +22,25 @@ class Edited(DomainEvent, name="discards.post.edited"):
     pass
 
 
+class Layout:
+    """A mutable value of the application's own class."""
+
+    columns = 1
+
+
+class LayoutType(sa.TypeDecorator):
+    impl = sa.Integer
+    cache_ok = True
+
+    def process_bind_param(self, value, _dialect):
+        return value.columns
+
+    def process_result_value(self, value, _dialect):
+        layout = Layout()
+        layout.columns = value
+        return layout
+
+
 class Author(Base):
     __tablename__ = "authors"
 
@@ -66,6 +85,7 @@ class Post(Base, Versioned, AggregateRoot, name="discards.post"):
     title = orm.mapped_column(sa.String(20), default="old")
     views = orm.mapped_column(sa.Integer, default=0)
     keywords = orm.mapped_column(sa.JSON, default=list)
+    layout = orm.mapped_column(LayoutType, default=Layout)
     author_id = orm.mapped_column(sa.ForeignKey("authors.id"))
     cover_id = orm.mapped_column(sa.ForeignKey("covers.id"))
     author = orm.relationship(Author)
@@ -150,6 +170,7 @@ QUERIES = {
 }
 CHANGES = {
     "in place": lambda post: post.keywords.append("new"),
+    "inside an object": lambda post: setattr(post.layout, "columns", 2),
     "child": lambda post: setattr(post.sections[0], "text", "new"),
     "grandchild": lambda post: setattr(post.sections[0].figures[0], "caption", "new"),
     "child without the key": lambda post: setattr(post.cover, "color", "red"),
@@ -337,13 +358,24 @@ def test_a_call_that_discards_no_change_keeps_the_event(app, session, post, call
     assert stored(app) == ("new", 2)
 
 
-@pytest.mark.parametrize("name", ["author", "sections", "views", "keywords"])
+@pytest.mark.parametrize("name", ["author", "sections", "views", "keywords", "layout"])
 def test_an_unchanged_attribute_can_be_reloaded(app, session, post, name):
     session.execute(sa.text("""UPDATE posts SET keywords = '["by SQL"]'"""))
     session.autoflush = False
     post.rename()
 
     session.refresh(post, [name])
+    session.commit()
+
+    assert stored(app) == ("new", 1)
+
+
+def test_a_value_that_cannot_be_compared_is_not_a_change(app, session, post):
+    post.layout.render = lambda: None  # it can no longer be pickled
+    session.flush()
+    post.rename()
+
+    session.refresh(post, ["layout"])
     session.commit()
 
     assert stored(app) == ("new", 1)
