@@ -6,14 +6,11 @@ from collections.abc import Mapping
 import attrs
 import punq
 
-from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_app.execution.values import ValueParameters, is_plain_type
 from pragmatic_ddd_app.host_container import GetService
 from pragmatic_ddd_app.injection import Injector, Parameter, Source
 from pragmatic_ddd_app.middleware import Run
-
-_misuse = MisuseLog(__name__)
 
 
 @attrs.frozen(kw_only=True)
@@ -41,18 +38,13 @@ class CommandInjector(Injector):
             raise
         for parameter, argument in zip(self.parameters, arguments, strict=False):
             if get_service is None and type(argument) is list and not argument:
-                self._warn_of_omitted_list(parameter)
+                self._reject_omitted_list(parameter)
         return self.handler(*self.values, *arguments, **keywords)
 
-    def _warn_of_omitted_list(self, parameter: Parameter) -> None:
-        """Report an omitted ``list[int]``, which punq resolves to all registered integers."""
+    def _reject_omitted_list(self, parameter: Parameter) -> None:
+        """Reject an omitted ``list[int]``, which punq resolves to all registered integers."""
         if any(map(is_plain_type, typing.get_args(parameter.annotation))):
-            _misuse.once("missing-command-value").warn(
-                "command %r got no value for %r, so the container has provided an empty list: %s",
-                self.subscriber,
-                parameter.name,
-                self._value_parameters().fix(),
-            )
+            raise self._value_parameters().error()
 
     def _note_missing_values(self, error: Exception) -> None:
         """Keep the error of the user's container, whose class the caller may expect."""

@@ -12,6 +12,7 @@ from sqlalchemy.orm import SessionTransaction, attributes
 from pragmatic_ddd.domain.pending import forget_operations
 from pragmatic_ddd_sqlalchemy.backends.selection import transactions_of
 from pragmatic_ddd_sqlalchemy.errors import conflicts_translated, is_retryable_conflict, translated
+from pragmatic_ddd_sqlalchemy.session.commit.left_out import require_changed
 from pragmatic_ddd_sqlalchemy.session.consistency.data_sync import HookCalls
 from pragmatic_ddd_sqlalchemy.session.consistency.invariants import check_savepoint
 from pragmatic_ddd_sqlalchemy.session.consistency.stored_state import StoredStates
@@ -80,6 +81,7 @@ class JoinedUnitOfWork(SqlAlchemyUnitOfWork):
         self._start_commit()
         with translated(), conflicts_translated():
             self._save_registered()
+            require_changed(self.session, self._untracked)
             check_savepoint(cast("OutboxSession", self.session), self._stack)
             self._savepoint.commit()
         self._registered.finish()

@@ -1,4 +1,4 @@
-"""A punq factory cannot get the session of a call, so the writes of its service are reported."""
+"""A punq factory cannot get the session of a call, so writes that it leaves fail that call."""
 
 import asyncio
 import gc
@@ -11,12 +11,11 @@ from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from pragmatic_ddd import IUnitOfWork
-from pragmatic_ddd.errors import ConfigurationError
+from pragmatic_ddd.errors import ConfigurationError, UnitOfWorkError
 from pragmatic_ddd_pytest import OutboxTester
 from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
 from tests.adapters.app.shop import Paid, Parcel, an_app, column, database
 
-_CODE = "uncommitted-service-session"
 _FIX = r"creates it without a factory, .* container.register\(Service, setting=value\)"
 
 
@@ -82,52 +81,66 @@ def stored_cents(engine):
     return column(engine, "SELECT cents FROM parcels")
 
 
+@pytest.mark.parametrize("has_begun", [False, True])
 @pytest.mark.parametrize("command", [pack, pack_and_flush])
-def test_the_lost_write_of_a_command_is_reported(engine, container, caplog, command):
-    an_app(engine, container=container, roles=[]).execute(command)
-
-    assert stored_cents(engine) == []
-    assert codes(caplog) == [_CODE]
-    assert f"command {command.__name__!r}" in caplog.text
-
-
-@pytest.mark.parametrize("command", [pack, pack_and_flush])
-def test_it_is_reported_if_an_earlier_call_has_begun_the_transaction(
-    engine, container, caplog, command
-):
+def test_a_command_that_would_lose_a_write_fails(engine, container, command, has_begun):
     app = an_app(engine, container=container, roles=[])
-    app.execute(only_read)
-    app.execute(command)
+    if has_begun:
+        app.execute(only_read)
 
-    assert codes(caplog) == [_CODE]
+    with pytest.raises(UnitOfWorkError, match=f"command {command.__name__!r} .*{_FIX}"):
+        app.execute(command)
+
+    container.resolve(orm.Session).commit()
+    assert stored_cents(engine) == []
 
 
-def test_the_lost_write_of_a_subscriber_is_reported(engine, container, caplog):
+@pytest.mark.parametrize("fails_itself", [False, True])
+def test_a_subscriber_fails_and_leaves_nothing_for_its_retry(engine, container, fails_itself):
     app = an_app(engine, container=container)
 
     @app.subscriber("pack")
-    def handle(event: Paid, parcels: Parcels):
+    def handle(event: Paid, session: orm.Session, parcels: Parcels):
+        session.add(Parcel(order_id=1, cents=1))
         parcels.add()
+        if fails_itself:
+            raise LookupError
 
-    with OutboxTester(app) as outbox:
+    expected = LookupError if fails_itself else UnitOfWorkError
+    with OutboxTester(app) as outbox, pytest.raises(expected):
         outbox.deliver(Paid(aggregate_id="1", cents=5))
 
+    container.resolve(orm.Session).commit()
     assert stored_cents(engine) == []
-    assert codes(caplog) == [_CODE]
 
 
-def test_the_lost_write_of_an_async_command_is_reported(engine, caplog):
+def test_an_async_command_fails_and_rolls_back(engine, caplog):
     url = engine.url.set(drivername="sqlite+aiosqlite")
     async_engine = create_async_engine(url, poolclass=sa.NullPool)
+    other_session = AsyncSession(async_engine)
     container = punq.Container()
-    container.register(Parcels, factory=lambda: Parcels(AsyncSession(async_engine)))
+    container.register(Parcels, factory=lambda: Parcels(other_session))
 
     async def pack_async(parcels: Parcels):
         parcels.add()
+        await parcels.session.flush()
 
-    asyncio.run(an_app(async_engine, container=container, roles=[]).execute(pack_async))
+    with pytest.raises(UnitOfWorkError, match=_FIX):
+        asyncio.run(an_app(async_engine, container=container, roles=[]).execute(pack_async))
 
-    assert codes(caplog) == [_CODE]
+    assert not other_session.in_transaction()
+    assert codes(caplog) == []
+
+
+def test_a_second_session_may_write_on_the_connection_of_the_call(engine, container):
+    def pack_on_connection(session: orm.Session, parcels: Parcels):
+        borrower = orm.Session(session.connection())
+        pack_and_flush(Parcels(borrower))
+        return borrower
+
+    an_app(engine, container=container, roles=[]).execute(pack_on_connection)
+
+    assert stored_cents(engine) == [0]
 
 
 @pytest.mark.parametrize(
@@ -146,15 +159,14 @@ def test_a_service_may_use_a_session_of_its_own(engine, container, caplog, comma
     assert codes(caplog) == []
 
 
-def test_a_session_that_the_caller_commits_is_reported_only_once(engine, container, caplog):
-    app = an_app(engine, container=container, roles=[])
-    for _ in range(2):
-        app.execute(pack)
-        container.resolve(orm.Session).commit()
-        for logged_at in misuse.logged_at.values():
-            logged_at[0] -= 3600  # an hour passes
+def test_a_call_is_not_blamed_for_the_earlier_writes_of_its_caller(engine, container):
+    parcels = container.resolve(Parcels)
+    parcels.add()
 
-    assert codes(caplog) == [_CODE]
+    an_app(engine, container=container, roles=[]).execute(only_read)
+
+    parcels.session.commit()
+    assert stored_cents(engine) == [0]
 
 
 def test_an_abandoned_session_returns_its_connection_during_the_call(engine, container):

@@ -60,6 +60,13 @@ class Account(Base, Versioned, AggregateRoot, name="execute.account"):
         return self
 
 
+class Card(Base, Versioned, AggregateRoot, name="execute.card"):
+    """It has no invariant, so it can be written in bulk."""
+
+    __tablename__ = "cards"
+    id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+
+
 def deposit(account_id, work: IUnitOfWork):
     return work.get(Account, account_id).deposit()
 

@@ -120,6 +120,18 @@ def test_a_command_that_may_have_consumed_its_argument_is_not_retried(bank, make
 
 
 @sync_only
+def test_a_command_that_has_changed_its_argument_is_not_retried(bank):
+    deposit_or_open = racing_deposit(bank, [])
+
+    def deposit_to_all(fields, work):
+        for account_id in fields.pop("ids", []):
+            deposit_or_open(account_id, work)
+
+    with pytest.raises(RefusedByDatabaseError, match="its input has a used or changed dict"):
+        bank.execute(deposit_to_all, {"ids": [NEW_ID]})
+
+
+@sync_only
 def test_a_command_that_may_have_read_an_upload_in_its_closure_is_not_retried(bank):
     deposit_or_open = racing_deposit(bank, [])
     upload = UploadFile(io.BytesIO(b"%d" % NEW_ID))
@@ -145,13 +157,13 @@ def miss_another_id(bank, work):
 
 def repeat_another_key(_bank, work):
     work.session.get(Account, NEW_ID)
-    work.session.execute(sa.insert(Entry).values(id=1, account_id=1))
+    work.session.execute(sa.insert(Entry.__table__).values(id=1, account_id=1))
     work.add(Account(id=NEW_ID, balance=0, entries=[Entry(id=1)]))
 
 
 def repeat_own_id(_bank, work):
     work.session.get(Account, NEW_ID)
-    work.session.execute(sa.insert(Account).values(id=NEW_ID, version=1))
+    work.session.execute(sa.insert(Account.__table__).values(id=NEW_ID, version=1))
     work.add(Account(id=NEW_ID, balance=0))
 
 
@@ -180,7 +192,7 @@ def miss_a_row_of_another_tenant(_bank, work):
 
 def recreate_with_another_duplicate(work):
     assert work.session.get(Account, 1) is None
-    work.session.execute(sa.insert(Entry).values(id=1, account_id=2))
+    work.session.execute(sa.insert(Entry.__table__).values(id=1, account_id=2))
     work.add(Account(id=1, balance=0, entries=[Entry(id=1)]))
 
 

@@ -9,12 +9,12 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncSession
 
-from pragmatic_ddd.errors import ConcurrencyError, ConfigurationError
+from pragmatic_ddd.errors import ConcurrencyError, ConfigurationError, UnitOfWorkError
 from pragmatic_ddd_app import AggregateRoot, AsyncUnitOfWork, MessageContext
-from pragmatic_ddd_app.execution import unadded
 from pragmatic_ddd_sqlalchemy import SqlAlchemyUnitOfWork
 from tests.adapters.app.execution.bank import (
     Account,
+    Card,
     Deposited,
     async_only,
     deposit,
@@ -63,28 +63,28 @@ class Audit:
 def test_a_hand_written_repository_is_injected_for_each_attempt(bank, caplog):
     bank.container.register(Accounts).register(AsyncAccounts)
 
-    def change(staleness, accounts: Accounts):
+    def change(next_staleness, accounts: Accounts):
         account = accounts.get(1)
-        account.version += staleness.pop()
+        account.version += next_staleness()
         accounts.save(account.deposit())
         return account
 
-    def twice(staleness, accounts: Accounts):
-        change(staleness, accounts)
-        return bank.app.execute(change, staleness)
+    def twice(next_staleness, accounts: Accounts):
+        change(next_staleness, accounts)
+        return bank.app.execute(change, next_staleness)
 
-    async def change_async(staleness, accounts: AsyncAccounts):
-        return await accounts.work.session.run_sync(lambda _: change(staleness, accounts))
+    async def change_async(next_staleness, accounts: AsyncAccounts):
+        return await accounts.work.session.run_sync(lambda _: change(next_staleness, accounts))
 
-    async def twice_async(staleness, accounts: AsyncAccounts):
-        await change_async(staleness, accounts)
-        return await bank.app.execute(change_async, staleness)
+    async def twice_async(next_staleness, accounts: AsyncAccounts):
+        await change_async(next_staleness, accounts)
+        return await bank.app.execute(change_async, next_staleness)
 
     staleness = [0, 0, 1, 0]  # the joined command fails in the first attempt
     if bank.is_async:
-        account = asyncio.run(bank.app.execute(twice_async, staleness))
+        account = asyncio.run(bank.app.execute(twice_async, staleness.pop))
     else:
-        account = bank.app.execute(twice, staleness)
+        account = bank.app.execute(twice, staleness.pop)
 
     assert (account.balance, account.version, staleness) == (2, 3, [])
     assert bank.stored() == ([2, 0], 2)
@@ -97,9 +97,7 @@ def test_an_aggregate_that_was_never_added_is_reported(bank, caplog):
     assert "never added to the unit of work" in caplog.text
 
 
-def test_a_returned_aggregate_without_events_is_reported_unless_it_is_stored(bank, caplog):
-    unadded._misuse.logged_at.clear()
-
+def test_a_returned_aggregate_fails_the_commit_unless_it_is_stored(bank, caplog):
     def create(account_id, work):
         return Account(id=account_id, balance=0)
 
@@ -122,10 +120,22 @@ def test_a_returned_aggregate_without_events_is_reported_unless_it_is_stored(ban
     bank.execute(lambda *_: [Account(id=1, version=1), PlainAccount(id=1)])
     assert not caplog.records
 
-    bank.execute(lambda *_: Account(id=7, balance=0).deposit())
-    assert len(caplog.records) == 1
-    bank.execute(create, 8)
-    assert [record.pragmatic_ddd_code for record in caplog.records] == ["events-not-stored"] * 2
+    def forget(_, work):
+        deposit(1, work)
+        return Account(id=7, balance=0).deposit()
+
+    for command in (create, forget, stored_with(lambda work, _: deposit(1, work))):
+        with pytest.raises(UnitOfWorkError, match=r"returned a new Account, .* work.add"):
+            bank.execute(command, 8)
+    assert bank.stored() == ([0] * 6, 0)
+    assert not caplog.records
+
+
+@sync_only
+def test_a_new_aggregate_that_is_dropped_only_causes_a_warning(bank, caplog):
+    bank.execute(lambda *_: Account(id=7, balance=0).deposit().balance)
+
+    assert [record.pragmatic_ddd_code for record in caplog.records] == ["events-not-stored"]
 
 
 def merge_with_generated_id(work, account):
@@ -147,13 +157,24 @@ def preview(work, account):
     account.clear_work_unit_state()
 
 
-@sync_only
-@pytest.mark.parametrize("use", [merge_with_generated_id, save_in_bulk, try_in_savepoint, preview])
-def test_a_returned_aggregate_may_be_stored_otherwise_or_discarded(bank, caplog, use):
-    unadded._misuse.logged_at.clear()
+def add_in_flush(work, account):
+    sa.event.listen(work.session, "before_flush", lambda *_: work.session.add(account))
+    deposit(1, work)
 
+
+def add_in_commit(work, account):
+    sa.event.listen(work.session, "before_flush", lambda *_: work.session.add(account))
+    work.register(work.get(Account, 1), logic=Account.deposit)
+
+
+@sync_only
+@pytest.mark.parametrize(
+    "use",
+    [merge_with_generated_id, save_in_bulk, try_in_savepoint, preview, add_in_flush, add_in_commit],
+)
+def test_a_returned_aggregate_may_be_stored_otherwise_or_discarded(bank, caplog, use):
     def create(balance, work):
-        account = Account(balance=balance)
+        account = Card(id=1) if use is save_in_bulk else Account(balance=balance)
         use(work, account)
         return account
 
@@ -163,16 +184,13 @@ def test_a_returned_aggregate_may_be_stored_otherwise_or_discarded(bank, caplog,
 
 
 @sync_only
-def test_a_forgotten_aggregate_is_not_mistaken_for_another_without_an_id(bank, caplog):
-    unadded._misuse.logged_at.clear()
-
+def test_a_forgotten_aggregate_is_not_mistaken_for_another_without_an_id(bank):
     def create_two(balance, work):
         work.add(Account(balance=balance))
         return Account(balance=balance)
 
-    bank.execute(create_two)
-
-    assert [record.pragmatic_ddd_code for record in caplog.records] == ["events-not-stored"]
+    with pytest.raises(UnitOfWorkError, match="never added"):
+        bank.execute(create_two)
 
 
 @sync_only

@@ -125,7 +125,8 @@ def test_released_calls_keep_working(  # noqa: C901  # one function for each for
     for function in functions:
         for value in (None, (), (1, 2), {"attempts": 1}, orm.Session()):
             assert execute(function, value) == (value, cents)
-        assert execute(function, 7, attempts=2) == (7, cents)
+        if function is not own_attempts:  # that call is ambiguous, and rejected
+            assert execute(function, 7, attempts=2) == (7, cents)
     assert not caplog.text
 
 
@@ -197,7 +198,7 @@ def test_the_error_of_another_container_shows_the_right_call(url):
 
 
 @sync_only
-def test_an_omitted_list_is_reported(execute, caplog):
+def test_an_omitted_list_is_a_missing_value(execute):
     def with_plugins(order_id: int, plugins: list[Money]): ...
     def with_classes(order_id: int, classes: list[type[Money]], hooks: list[object]): ...
     def tag(order_id: int, tags: list[str]): ...
@@ -205,9 +206,25 @@ def test_an_omitted_list_is_reported(execute, caplog):
     execute(with_plugins, 1)
     execute(with_classes, 1)
     execute(tag, 1, [])
-    assert not caplog.records
-    execute(tag, 1)
-    assert [record.pragmatic_ddd_code for record in caplog.records] == ["missing-command-value"]
+    with pytest.raises(TypeError, match=r"got 1 value: call app.execute\(tag, order_id, tags\)"):
+        execute(tag, 1)
+
+
+@sync_only
+@pytest.mark.parametrize("attempts", [3, 8])
+def test_attempts_is_rejected_if_it_may_be_meant_for_the_function(execute, attempts):
+    def lock(user_id, attempts=5):
+        return attempts
+
+    def with_service(user_id, attempts: Fees):
+        return attempts.cents
+
+    with pytest.raises(TypeError, match=r"has a parameter 'attempts', .* by position"):
+        execute(lock, 1, attempts=attempts)
+    assert execute(lock, 1) == 5
+    assert execute(lock, 1, 2, attempts=attempts) == 2
+    assert execute(functools.partial(lock, attempts=2), 1, attempts=attempts) == 2
+    assert execute(with_service, 1, attempts=attempts) == 1
 
 
 def test_another_container_may_provide_an_empty_list(url, caplog):

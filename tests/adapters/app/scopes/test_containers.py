@@ -1,6 +1,7 @@
 """Services from dishka, and from async factories of punq."""
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable, Iterator
 from typing import NewType
 
@@ -10,7 +11,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy import orm
 
-from pragmatic_ddd.errors import SubscriptionError
+from pragmatic_ddd.errors import SubscriptionError, UnitOfWorkError
 from pragmatic_ddd_app import MessageContext, SessionScope
 from pragmatic_ddd_app.session_arguments import sync_session_of
 from pragmatic_ddd_pytest import OutboxTester
@@ -113,18 +114,33 @@ def test_a_container_that_ignores_the_session_fails_the_attempt(host):
     assert "override=True" in error
 
 
-def test_lost_writes_are_reported_if_the_session_has_another_key(host, caplog):
+def test_a_call_fails_if_the_session_has_another_key(host):
     services = services_of(host, [], key=MainSession, overrides=False)
     host.task(write_note)
 
-    host.deliver(container=lambda _, session: services())
+    def execute():
+        result = host.app.execute(host.adapted(write_note), Write())
+        return host.run(result) if host.is_async else result
 
-    result = host.app.execute(host.adapted(write_note), Write())
-    if host.is_async:
-        host.run(result)
+    (error,) = host.deliver(container=lambda _, session: services())
 
-    assert "subscriber 'write_note' left uncommitted writes" in caplog.messages[0]
-    assert caplog.messages[1].startswith("command")
+    assert "subscriber 'write_note' left uncommitted writes" in error
+    with pytest.raises(UnitOfWorkError, match=r"command .* left uncommitted .* override=True"):
+        execute()
+
+
+def test_a_container_may_commit_its_own_session_as_it_closes(host):
+    @contextlib.contextmanager
+    def open_scope(_context):
+        with orm.Session(host.observer) as session, session.begin():
+            yield {Notebook: Notebook(session)}
+
+    @host.task
+    def write(job: Write, session: host.session_class, notebook: Notebook):
+        write_note(job, notebook)
+
+    assert host.deliver(container=open_scope) == []
+    assert host.notes() == ["note"]
 
 
 @sync_only

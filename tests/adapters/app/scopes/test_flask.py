@@ -1,5 +1,6 @@
 """The factory of the Flask guide, called more than once, and writes that stay in ``db.session``."""
 
+import contextlib
 import gc
 import weakref
 
@@ -9,12 +10,12 @@ from flask import Flask
 from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import orm
 
+from pragmatic_ddd.errors import ConcurrencyError, UnitOfWorkError
 from pragmatic_ddd_app import Application, Job, Router, SessionScope, enqueue
 from pragmatic_ddd_app.session_arguments import outbox_of, sync_session_of
 from pragmatic_ddd_pytest import OutboxTester
 from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
 from tests.support.waiting import eventually
-from tests.support.warning_codes import warning_codes
 
 
 class SendMail(Job, name="flask.send-mail"):
@@ -65,6 +66,12 @@ def shop(tmp_path):
     yield shop
     for engine in shop.engines:
         engine.dispose()
+
+
+def rejected_if(is_rejected, message):
+    if is_rejected:
+        return pytest.raises(UnitOfWorkError, match=message)
+    return contextlib.nullcontext()
 
 
 def app_of(web):
@@ -148,25 +155,44 @@ def test_the_engine_of_the_latest_app_keeps_its_outbox(shop):
 
 @pytest.mark.parametrize("sessions", [False, True])
 @pytest.mark.parametrize("scope", [False, True])
-def test_a_handlers_uncommitted_writes_are_stored_or_reported(shop, sessions, scope, caplog):
+def test_a_handlers_uncommitted_writes_are_stored_or_fail_it(shop, sessions, scope):
     web = shop.create_app("first", sessions=sessions, scope=scope)
     shop.handle = lambda: shop.db.session.add(shop.note_class())
     with OutboxTester(app_of(web)) as tester:
         with web.app_context():
             shop.enqueue_mail()
-        tester.deliver()
+        with rejected_if(not scope, "add SessionScope"):
+            tester.deliver()
 
     with web.app_context():
         assert shop.note_class.query.count() == scope
-    assert ["add SessionScope" in message for message in caplog.messages] == [True] * (not scope)
+
+
+@pytest.mark.parametrize("commits", [False, True])
+def test_a_handlers_own_app_context_must_not_discard_writes(shop, commits):
+    web = shop.create_app("first")
+
+    def add_note():
+        with web.app_context():
+            shop.db.session.add(shop.note_class())
+            if commits:
+                shop.db.session.commit()
+
+    shop.handle = add_note
+    with OutboxTester(app_of(web)) as tester:
+        with web.app_context():
+            shop.enqueue_mail()
+        with rejected_if(not commits, "closed the session of SessionScope"):
+            tester.deliver()
+
+    with web.app_context():
+        assert shop.note_class.query.count() == commits
 
 
 @pytest.mark.parametrize("sessions", [False, True])
 @pytest.mark.parametrize("has_begun", [False, True])
 @pytest.mark.parametrize("step", ["reads", "adds", "flushes", "commits", "undoes"])
-def test_a_commands_uncommitted_writes_are_reported_and_kept(
-    shop, sessions, has_begun, step, caplog
-):
+def test_a_command_fails_if_it_leaves_uncommitted_writes(shop, sessions, has_begun, step, caplog):
     web = shop.create_app("first", sessions=sessions)
     session = shop.db.session
 
@@ -186,13 +212,38 @@ def test_a_commands_uncommitted_writes_are_reported_and_kept(
     with web.test_request_context():
         if has_begun:
             shop.note_class.query.count()
-        app_of(web).execute(add_note, None)
+        is_rejected = step in ("adds", "flushes")
+        with rejected_if(is_rejected, "in place of db.session"):
+            app_of(web).execute(add_note, None)
+        # The request's own transaction is not rolled back for it, but cannot store a part.
+        with rejected_if(is_rejected and has_begun, "call rollback"):
+            session.commit()
+        session.rollback()
         session.commit()
-        assert shop.note_class.query.count() == (step not in ("reads", "undoes"))
+        assert shop.note_class.query.count() == (step == "commits")
 
-    is_reported = step in ("adds", "flushes")
-    assert ["in place of db.session" in text for text in caplog.messages] == [True] * is_reported
-    assert warning_codes(caplog) == ["uncommitted-scoped-session"] * is_reported
+    assert not caplog.records
+
+
+@pytest.mark.parametrize("has_begun", [False, True])
+def test_a_retry_does_not_commit_what_the_failed_attempt_has_left(shop, has_begun):
+    web = shop.create_app("first")
+    calls = []
+
+    def add_note(_: None):
+        calls.append(1)
+        shop.db.session.add(shop.note_class())
+        if len(calls) == 1:
+            raise ConcurrencyError("of another transaction")
+        shop.db.session.commit()
+
+    with web.test_request_context():
+        if has_begun:
+            shop.note_class.query.count()
+        with rejected_if(has_begun, "call rollback"):
+            app_of(web).execute(add_note, None)
+        shop.db.session.rollback()
+        assert shop.note_class.query.count() == (not has_begun)
 
 
 @pytest.mark.parametrize(
@@ -214,14 +265,25 @@ def test_only_a_real_request_expects_a_running_application(
     assert ("the application is not running" in caplog.text) is warns
 
 
-def test_a_command_is_not_blamed_for_the_changes_of_its_request(shop, caplog):
+@pytest.mark.parametrize("is_flushed", [False, True])
+@pytest.mark.parametrize("writes", [False, True])
+def test_a_command_is_not_blamed_for_the_changes_of_its_request(shop, is_flushed, writes, caplog):
     web = shop.create_app("first")
 
-    def do_nothing(_: None):
-        pass
+    def count_notes(_: None):
+        shop.note_class.query.count()  # it flushes
+        if writes:
+            shop.db.session.add(shop.note_class())
 
     with web.test_request_context():
         shop.db.session.add(shop.note_class())
-        app_of(web).execute(do_nothing, None)
+        if is_flushed:
+            shop.db.session.flush()
+        with rejected_if(writes, "in place of db.session"):
+            app_of(web).execute(count_notes, None)
+        with rejected_if(writes, "call rollback"):
+            shop.db.session.commit()
+        shop.db.session.rollback()
+        assert shop.note_class.query.count() == (not writes)
 
     assert not caplog.text

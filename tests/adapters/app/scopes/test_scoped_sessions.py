@@ -1,5 +1,6 @@
 """A scoped session in a handler, with and without ``SessionScope``."""
 
+import collections
 import contextlib
 import datetime as dt
 import queue
@@ -221,9 +222,12 @@ def test_async_handlers_cannot_share_a_thread_local_session(host):
 
 
 @pytest.mark.parametrize("runner", ["deliver", "work"])
-def test_without_it_leftovers_are_reported_and_never_committed(host, runner, caplog):
+def test_without_it_leftovers_fail_the_attempt_and_are_never_committed(host, runner):
+    calls = collections.Counter()
+
     @host.task
     def write(job: Write):
+        calls[job.text] += 1
         if job.text == "executes":
             host.session.execute(sa.text("INSERT INTO notes VALUES ('executes')"))
         elif job.text == "reads":
@@ -238,7 +242,69 @@ def test_without_it_leftovers_are_reported_and_never_committed(host, runner, cap
     getattr(host, runner)("rollback", "reads", "adds", "executes", "fails", "commit")
 
     assert host.notes() == ["commit"]
-    assert sum("add SessionScope" in line for line in caplog.messages) == 2
+    assert {text for text, count in calls.items() if count == 2} == {"adds", "executes", "fails"}
+
+
+@on_every_database
+def test_leftovers_fail_a_handler_before_its_own_session_commits(host):
+    @host.task
+    def write(job: Write, session: host.session_class):
+        session.add(Note(text="own"))
+        host.session.add(Note(text="scoped"))
+
+    (error,) = host.deliver()
+
+    assert "add SessionScope" in error
+    assert host.notes() == []
+
+
+@on_every_database
+def test_statements_in_autocommit_are_not_leftovers(host):
+    @host.task
+    def write(job: Write):
+        host.session.connection(execution_options={"isolation_level": "AUTOCOMMIT"})
+        host.session.execute(sa.insert(Note).values(text=job.text))
+
+    assert host.deliver() == []
+    assert host.notes() == ["note"]
+
+
+def test_closing_the_managed_session_with_writes_fails_the_attempt(host):
+    @host.task
+    def write(job: Write):
+        if job.text == "executes":
+            host.session.execute(sa.insert(Note).values(text=job.text))
+        else:
+            host.session.add(Note(text=job.text))
+        if job.text in ("commit", "rollback"):
+            getattr(host.session, job.text)()
+            host.session.get(Note, "missing")
+        host.session.close()
+        host.scoped.registry.clear()  # as remove() does
+        host.session.add(Note(text=f"after {job.text}"))
+        host.session.commit()
+
+    errors = host.deliver(
+        "adds", "executes", "commit", "rollback", middleware=[SessionScope(host.scoped)]
+    )
+
+    assert ["closed the session of SessionScope" in error for error in errors] == [True, True]
+    assert host.notes() == ["after commit", "after rollback", "commit"]
+
+
+@sync_only
+def test_a_handler_may_remove_the_managed_session_after_an_error(host):
+    @host.task
+    def write(job: Write):
+        try:
+            host.session.add(Note(text="discarded"))
+            int(job.text)
+        except ValueError:
+            host.scoped.remove()
+            host.session.add(Note(text="failed"))
+
+    assert host.deliver(middleware=[SessionScope(host.scoped)]) == []
+    assert host.notes() == ["failed"]
 
 
 @sync_only
