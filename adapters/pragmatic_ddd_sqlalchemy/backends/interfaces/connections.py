@@ -93,7 +93,7 @@ class IConnections(Protocol):
         """Return the settings for a new store."""
 
     def protect_streams(self, dialect: sa.Dialect) -> None:
-        """Keep the eager loads of a streamed query from ending it early. Idempotent."""
+        """Keep other uses of its connection from ending a streamed query early. Idempotent."""
         return
 
     def begin_with_idle_limit(
