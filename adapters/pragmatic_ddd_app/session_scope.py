@@ -15,9 +15,10 @@ from sqlalchemy.util import ThreadLocalRegistry
 from pragmatic_ddd.application.durable.calls import HandlerCall, current_call
 from pragmatic_ddd.application.inputs.arguments import safe_repr
 from pragmatic_ddd.errors import InboxUnavailableError, UnitOfWorkError
+from pragmatic_ddd_app.closed_sessions import listen_for_closed_sessions
 from pragmatic_ddd_app.session_arguments import sync_session_of
 from pragmatic_ddd_sqlalchemy.connections.engine import is_autocommit
-from pragmatic_ddd_sqlalchemy.connections.rollbacks import check_committable, watch_errors
+from pragmatic_ddd_sqlalchemy.connections.rollbacks import watch_errors
 from pragmatic_ddd_sqlalchemy.errors import (
     is_too_many_connections,
     translated,
@@ -25,7 +26,10 @@ from pragmatic_ddd_sqlalchemy.errors import (
 )
 from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener, remove_listener
 from pragmatic_ddd_sqlalchemy.instrumentation.methods import override_methods
-from pragmatic_ddd_sqlalchemy.session.lost_events.connection_commits import guard_connection_commit
+from pragmatic_ddd_sqlalchemy.session.lost_events.connection_commits import (
+    check_after_call,
+    guard_connection_commit,
+)
 from pragmatic_ddd_sqlalchemy.session.lost_events.unstored import OWNED_BY_HANDLER
 
 ScopedSession: TypeAlias = scoped_session[Any] | async_scoped_session[Any]
@@ -42,7 +46,8 @@ class SessionScope:
     Each attempt gets a new session, whose commits are real. The remaining changes are committed
     when the handler returns, and rolled back when it raises. If the handler takes a session, the
     scoped session is that one instead, and the handler must not commit it. After a timeout or a
-    skip, every commit raises.
+    skip, every commit raises. Closing or removing the session with uncommitted writes fails the
+    attempt.
 
     A handler can have one ``SessionScope``, which runs inside ordinary middleware wherever it is
     listed. To call ``app.execute``, the handler needs a session parameter. Async handlers cannot
@@ -65,6 +70,7 @@ class SessionScope:
 
     def __attrs_post_init__(self) -> None:
         _listen_to_sessions()
+        listen_for_closed_sessions()
 
 
 @attrs.frozen(eq=False)
@@ -150,7 +156,7 @@ def new_scoped_session(
         for connection in attempt.connections.values():
             if connection.in_transaction():
                 with translated(connection):
-                    check_committable(connection)
+                    check_after_call(connection)
         last = current_session(scoped)  # the handler may have called remove()
         if last is not None and (last.autobegin or last.in_transaction()):
             with unconfirmed_commit_reported():

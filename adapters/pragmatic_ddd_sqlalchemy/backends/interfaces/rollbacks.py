@@ -5,6 +5,9 @@ from typing import Protocol
 
 import sqlalchemy as sa
 
+# An execution option for a ROLLBACK statement that undoes none of the session's changes.
+ONLY_RELEASES_LOCK = "pragmatic_ddd_only_releases_lock"
+
 
 class Rollback(enum.Enum):
     """Whether an error has rolled back the whole transaction."""
