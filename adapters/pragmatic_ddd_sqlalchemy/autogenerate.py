@@ -12,7 +12,7 @@ databases and generated columns on others. This module hides those objects from 
 writes both forms into the revision that creates the outbox, so that it runs on every database.
 
 It also keeps Alembic from reporting that an existing ``Versioned`` column has no server default,
-and warns when the amounts in a SQLite column need rescaling.
+and rescales the amounts of a SQLite column that becomes an ``ExactDecimalType``.
 
 A copy of the outbox that ``to_metadata()`` has made is not recognized. Call ``outbox_table`` on the
 target metadata instead.
@@ -24,14 +24,14 @@ from collections.abc import Callable, Iterator
 from typing import Any, Literal
 
 import sqlalchemy as sa
+from alembic import util
 from alembic.autogenerate import comparators, render_op_text, renderers
 from alembic.autogenerate.api import AutogenContext
 from alembic.operations import Operations, ops
 from sqlalchemy.dialects import mysql
 
-from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd_sqlalchemy.backends.selection import columns_of
-from pragmatic_ddd_sqlalchemy.column_types.exact_decimal import ExactDecimalType
+from pragmatic_ddd_sqlalchemy.column_types.exact_decimal import exact_type_of
 from pragmatic_ddd_sqlalchemy.instrumentation.methods import wrap_method
 from pragmatic_ddd_sqlalchemy.primitives.outbox_indexes import (
     AGGREGATE_INDEX,
@@ -48,13 +48,17 @@ from pragmatic_ddd_sqlalchemy.versioned import OPTIONAL_DEFAULT
 
 # The logging configuration in alembic.ini disables all existing loggers but Alembic's.
 _logger = logging.getLogger("alembic.autogenerate.pragmatic_ddd")
-_misuse = MisuseLog(_logger.name)
 
 _COLUMN_TYPES = "pragmatic_ddd_sqlalchemy.column_types"
 _GENERATED_TYPES: dict[str, sa.types.TypeEngine[Any]] = {
     "DATETIME(6)": mysql.DATETIME(fsp=6),
     "TINYINT": mysql.TINYINT(),
 }
+
+# Since Alembic 1.18, a table's comparator runs before those of its columns unless it says so.
+_AFTER_COLUMNS: dict[str, Any] = (
+    {"priority": util.DispatchPriority.LAST} if hasattr(util, "DispatchPriority") else {}
+)
 
 _Rendered = str | Literal[False]
 
@@ -116,6 +120,67 @@ def _index_new_outbox(  # Alembic's signature
 ) -> None:
     if live is None and table is not None and _is_outbox(table):
         changes.ops.append(_IndexOutbox(table))
+
+
+class _RescaleAmounts(ops.MigrateOperation):
+    """Converts a SQLite column's amounts to or from scaled integers, which Alembic only copies."""
+
+    def __init__(self, statement: str, reverse_statement: str) -> None:
+        self.statement = statement
+        self.reverse_statement = reverse_statement
+
+    def reverse(self) -> ops.MigrateOperation:
+        return _RescaleAmounts(self.reverse_statement, self.statement)
+
+    def to_diff_tuple(self) -> tuple[str, str]:
+        return ("rescale_amounts", self.statement)
+
+
+@renderers.dispatch_for(_RescaleAmounts)
+def _render_rescaling(context: AutogenContext, operation: _RescaleAmounts) -> list[str]:
+    prefix = context.opts["alembic_module_prefix"] or ""
+    return [
+        f"if {prefix}get_context().dialect.name == 'sqlite':",
+        "# ExactDecimalType stores scaled integers on SQLite.",
+        f"{prefix}execute({operation.statement!r})",
+        "",  # ends the block
+    ]
+
+
+@Operations.implementation_for(_RescaleAmounts)
+def _invoke_rescaling(operations: Operations, operation: _RescaleAmounts) -> None:
+    if operations.get_context().dialect.name == "sqlite":
+        operations.get_context().execute(operation.statement)
+
+
+@comparators.dispatch_for("table", **_AFTER_COLUMNS)
+def _rescale_changed_columns(
+    context: AutogenContext, changes: ops.ModifyTableOps, *_: object
+) -> None:
+    """Put a rescaling before each change of a type to ``ExactDecimalType``.
+
+    No other change can be recognized, because SQLite reports that type as a plain BIGINT.
+    """
+    if columns_of(context.dialect).has_exact_decimals:
+        return
+    preparer = context.dialect.identifier_preparer
+    table = preparer.format_table(sa.table(changes.table_name, schema=changes.schema))
+    for change in list(changes.ops):
+        if not isinstance(change, ops.AlterColumnOp) or change.modify_type is None:
+            continue
+        exact = exact_type_of(change.modify_type.dialect_impl(context.dialect))
+        if (
+            exact is not None
+            and exact.scale
+            and not isinstance(change.existing_type, sa.BigInteger)
+        ):
+            column = preparer.quote(change.column_name)
+            assignment = f"UPDATE {table} SET {column} ="  # noqa: S608  # the names are quoted
+            rescaling = _RescaleAmounts(
+                f"{assignment} CAST(ROUND({column} * {10**exact.scale}) AS INTEGER)",
+                f"{assignment} {column} / {10**exact.scale}.0",
+            )
+            changes.ops.insert(changes.ops.index(change), rescaling)
 
 
 @comparators.dispatch_for("schema")
@@ -262,26 +327,6 @@ def _assume_optional_default(item: object, live: object) -> None:
         live.server_default = sa.DefaultClause(sa.text("1"))
 
 
-def _warn_of_unscaled_amounts(dialect: sa.Dialect, item: object, live: object) -> None:
-    """Warn if a column becomes a scaled integer, because Alembic copies its values unchanged."""
-    if not isinstance(item, sa.Column) or not isinstance(live, sa.Column):
-        return
-    if columns_of(dialect).has_exact_decimals or isinstance(live.type, sa.BigInteger):
-        return
-    target = item.type.dialect_impl(dialect)
-    if isinstance(target, ExactDecimalType) and target.scale:
-        table = dialect.identifier_preparer.format_table(live.table)
-        column = dialect.identifier_preparer.quote(live.name)
-        factor = 10**target.scale
-        statement = f"UPDATE {table} SET {column} = CAST(ROUND({column} * {factor}) AS INTEGER)"  # noqa: S608  # quoted, and only shown
-        _misuse.always("unscaled-amounts").warn(
-            "%s.%s changes to %r, which SQLite stores as a scaled integer, so its amounts would be "
-            "divided by %d. Unless they are already scaled, run this before the type changes, on "
-            "SQLite only: op.execute(%r)",
-            *(table, column, target, factor, statement),
-        )
-
-
 def _filter_object(  # noqa: PLR0917  # Alembic's signature
     run_filters: Callable[..., bool],
     context: AutogenContext,
@@ -296,7 +341,6 @@ def _filter_object(  # noqa: PLR0917  # Alembic's signature
         return False
     if not run_filters(context, object_, name, type_, reflected, compare_to):
         return False
-    _warn_of_unscaled_amounts(context.dialect, object_, compare_to)
     is_removed = reflected and compare_to is None
     return not (is_removed and _is_kept(object_))
 

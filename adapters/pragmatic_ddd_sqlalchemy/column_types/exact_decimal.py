@@ -9,7 +9,7 @@ results, so it is rejected::
 
 If the decimal is the first operand, its comparator rejects the expression when it is built.
 Otherwise the other operand's type builds it, and ``ExactSqliteCompiler`` rejects it when the
-statement is compiled.
+statement is compiled. That compiler also checks functions, ``case`` and ``cast``.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -20,6 +20,7 @@ import sqlalchemy as sa
 from sqlalchemy.dialects.sqlite.base import SQLiteCompiler
 from sqlalchemy.sql import operators
 from sqlalchemy.sql.elements import ExpressionClauseList, Grouping
+from sqlalchemy.sql.functions import Function
 
 from pragmatic_ddd.application.inputs.arguments import check_count, check_type
 from pragmatic_ddd_sqlalchemy.backends.selection import columns_of
@@ -42,6 +43,22 @@ _MULTI_VALUE_OPERATORS = frozenset(
     }
 )
 
+_SCALE_FREE_FUNCTIONS = frozenset({"count", "sign", "typeof"})
+# The functions whose result has the scale of their arguments, and which arguments those are.
+_AMOUNT_ARGUMENTS = {
+    **dict.fromkeys(
+        ("abs", "avg", "coalesce", "ifnull", "max", "min", "nullif", "sum"), slice(None)
+    ),
+    **dict.fromkeys(("first_value", "last_value", "nth_value"), slice(1)),
+    **dict.fromkeys(("lag", "lead"), slice(0, None, 2)),
+    "iif": slice(1, None),
+}
+_ALEMBIC_COPY = "_alembic_tmp_"  # the prefix of the table that a batch migration fills
+_IS_COERCED = "pragmatic_ddd_is_coerced"  # an argument that the compiler passes to inner elements
+_USE_SCALED_INTEGER = (
+    "compute in Python, or use sa.type_coerce(column, sa.BigInteger) to get the scaled integer"
+)
+
 
 class _Comparator(sa.types.TypeDecorator.Comparator[Decimal], sa.Numeric.Comparator[Decimal]):
     """Rejects operations that mix or change scales, which give wrong results on SQLite."""
@@ -60,7 +77,7 @@ class _Comparator(sa.types.TypeDecorator.Comparator[Decimal], sa.Numeric.Compara
         if op not in _RESCALING_OPERATORS:
             scale = cast("ExactDecimalType", self.type).scale  # no other type has this comparator
             for element in elements:
-                _check_same_scale(op, element, scale)
+                _check_same_scale(op.__name__, element, scale)
         return super().operate(op, *other, **kwargs)
 
     reverse_operate = operate
@@ -88,8 +105,9 @@ class ExactDecimalType(sa.types.TypeDecorator[Decimal]):
         The column is a ``BIGINT`` on SQLite, and ``NUMERIC(precision, scale)`` elsewhere.
 
         SQLite holds up to 18 digits, as a scaled integer that raw SQL sees without the decimal
-        point. There, ``coalesce``, ``case``, and ``min`` or ``max`` with several arguments need
-        operands of one scale, so write a constant as ``sa.literal(20, column.type)``.
+        point. There, a statement raises ``ColumnValueError`` if a function, ``case`` or ``cast``
+        would return that integer or mix scales, as ``avg`` and ``round`` do. Pass
+        ``type_=column.type`` to a function that keeps the scale, such as ``abs``.
     """
 
     impl = sa.Numeric
@@ -197,6 +215,121 @@ class ExactSqliteCompiler(SQLiteCompiler):
         sql: str = super().visit_expression_clauselist(clauselist, **kwargs)  # type: ignore[no-untyped-call]
         return sql
 
+    def visit_function(self, func: "Function[Any]", *args: Any, **kwargs: Any) -> str:  # noqa: ANN401  # as above
+        """Check and compile a function call, with its constants at the scale of its amounts."""
+        if not kwargs.get(_IS_COERCED):
+            func = _checked_function(func)
+        return super().visit_function(func, *args, **kwargs)
+
+    def visit_case(self, clause: "sa.Case[Any]", **kwargs: Any) -> str:  # noqa: ANN401  # as above
+        """Check and compile a CASE, with its constants at the scale of its amounts."""
+        if not kwargs.get(_IS_COERCED):
+            clause = _checked_case(clause)
+        sql: str = super().visit_case(clause, **kwargs)  # type: ignore[no-untyped-call]
+        return sql
+
+    def visit_cast(self, cast: "sa.Cast[Any]", **kwargs: Any) -> str:  # noqa: ANN401  # as above
+        """Check and compile a CAST. A migration rescales its amounts itself."""
+        is_migration = isinstance(self.statement, sa.Insert) and (
+            self.statement.table.description.startswith(_ALEMBIC_COPY)
+        )
+        if not (is_migration or kwargs.get(_IS_COERCED)):
+            _check_cast(cast)
+        sql: str = super().visit_cast(cast, **kwargs)  # type: ignore[no-untyped-call]
+        return sql
+
+    def visit_type_coerce(self, type_coerce: "sa.TypeCoerce[Any]", **kwargs: Any) -> str:  # noqa: ANN401  # as above
+        """Compile an expression unchecked, because its author has stated what it returns."""
+        kwargs[_IS_COERCED] = True
+        sql: str = super().visit_type_coerce(type_coerce, **kwargs)  # type: ignore[no-untyped-call]
+        return sql
+
+
+def _checked_function(function: "Function[Any]") -> "Function[Any]":
+    name = function.name.lower()
+    arguments = list(getattr(function, "clauses", ()))  # next_value() has none
+    positions = _AMOUNT_ARGUMENTS.get(name, slice(None))
+    amounts = arguments[positions]
+    if name in _SCALE_FREE_FUNCTIONS or not any(_scale_of(amount.type) for amount in amounts):
+        return function
+    if name not in _AMOUNT_ARGUMENTS or (name == "avg" and not _scale_of(function.type)):
+        raise ColumnValueError(
+            "exact decimals",
+            f"on SQLite, {name}() would see 12.50 as 1250: {_USE_SCALED_INTEGER}",
+        )
+    advice = f"pass type_=column.type to {name}()"
+    arguments[positions] = _at_one_scale(name, amounts, function.type, advice)
+    return Function(function.name, *arguments, type_=function.type)
+
+
+def _checked_case(case: "sa.Case[Any]") -> "sa.Case[Any]":
+    advice = "write each constant as sa.literal(0, column.type)"
+    keys = [key for key, _ in case.whens]
+    results = [result for _, result in case.whens]
+    results.append(sa.null() if case.else_ is None else case.else_)
+    has_amounts = any(_scale_of(result.type) for result in results)
+    if has_amounts:
+        results = _at_one_scale("case", results, case.type, advice)
+    if case.value is not None and _scale_of(case.value.type):
+        keys = _at_one_scale("case", keys, case.value.type, advice)
+    elif not has_amounts:
+        return case
+    default = results.pop()
+    return sa.case(*zip(keys, results, strict=True), value=case.value, else_=default)
+
+
+def _at_one_scale(
+    name: str,
+    amounts: "Sequence[sa.ColumnElement[Any]]",
+    result_type: sa.types.TypeEngine[Any],
+    advice: str,
+) -> "list[sa.ColumnElement[Any]]":
+    """Return the operands, with each constant bound as the result's type.
+
+    A constant cannot be judged by its value, because a cached statement is reused with others.
+
+    Raises:
+        ColumnValueError: The result or an operand has another scale.
+    """
+    exact = exact_type_of(result_type)
+    if exact is None:
+        raise ColumnValueError(
+            "exact decimals", f"on SQLite, {name} would return 12.50 as 1250: {advice}"
+        )
+    operands: list[sa.ColumnElement[Any]] = []
+    for amount in amounts:
+        is_constant = isinstance(amount, sa.BindParameter) and not _scale_of(amount.type)
+        operand = sa.type_coerce(amount, exact) if is_constant else amount
+        _check_same_scale(name, operand, exact.scale)
+        operands.append(operand)
+    return operands
+
+
+def _check_cast(cast: "sa.Cast[Any]") -> None:
+    source, target = cast.clause.type, cast.type
+    is_known = not isinstance(source, sa.types.NullType)  # NULL and SQL text have no type
+    if is_known and _scale_of(source) != _scale_of(target):
+        raise ColumnValueError(
+            "exact decimals",
+            f"on SQLite, a cast from {source!r} to {target!r} would not rescale the stored "
+            f"integer: {_USE_SCALED_INTEGER}",
+        )
+
+
+def exact_type_of(kind: object) -> ExactDecimalType | None:
+    """Return the ``ExactDecimalType`` that a type is or decorates, if there is one."""
+    while isinstance(kind, sa.TypeDecorator):
+        if isinstance(kind, ExactDecimalType):
+            return kind
+        kind = kind.impl_instance
+    return None
+
+
+def _scale_of(kind: object) -> int:
+    """Return the power of ten by which SQLite's values of a type are multiplied."""
+    exact = exact_type_of(kind)
+    return 0 if exact is None else exact.scale
+
 
 def _check_scales(
     op: operators.OperatorType | None, operands: "Iterable[sa.ColumnElement[Any]]"
@@ -213,7 +346,7 @@ def _check_scales(
     if op is operators.mul and sum(not _is_integer(number) for number in numbers) == 1:
         return
     for number in numbers:
-        _check_same_scale(op, number, scales[0])
+        _check_same_scale(op.__name__, number, scales[0])
 
 
 def _element(other: object) -> object:
@@ -233,14 +366,14 @@ def _is_integer(factor: object) -> bool:
     return isinstance(factor, int) and not isinstance(factor, bool)
 
 
-def _check_same_scale(op: operators.OperatorType, other: object, scale: int) -> None:
+def _check_same_scale(operation: str, other: object, scale: int) -> None:
     kind = other.type if isinstance(other, sa.ColumnElement) else None
     if not _is_number(kind):
         return
     if not isinstance(kind, ExactDecimalType) or kind.scale != scale:
         raise ColumnValueError(
             "exact decimals",
-            f"{op.__name__} in SQL with {other}, which is {kind!r}: only columns of the same "
+            f"{operation} in SQL with {other}, which is {kind!r}: only columns of the same "
             "scale can be compared or added; compute in Python",
         )
 
