@@ -21,7 +21,7 @@ _BLOCK = 5  # short, so that what slows the machine down slows all contenders of
 _WARM_UP = 1  # garbage is collected before a block, which leaves nothing in the caches
 _PATIENCE = dt.timedelta(seconds=60)
 
-# Rows are born owned at READ COMMITTED only, which is not what MariaDB begins with.
+# The same level as PostgreSQL's default.
 _ISOLATION_LEVELS = {"mariadb": "READ COMMITTED"}
 
 

@@ -128,6 +128,10 @@ class TestPostgreSqlRepeatableRead(SqlAlchemyBinding):
 
 @pytest.mark.service("mariadb")
 class TestMariaDb(SqlAlchemyBinding):
+    """MySQL and MariaDB claim no event on insert, at any isolation level."""
+
+    reserves = False
+
     @pytest.fixture
     def store(self, mariadb: OutboxDatabase) -> IOutboxStore:
         return self.bind(mariadb)
@@ -186,6 +190,7 @@ class TestAsyncPsycopg(TestAsyncpg):
 @pytest.mark.service("mariadb")
 class TestAsyncmy(AsyncDriverBinding):
     driver = "mysql+asyncmy"
+    reserves = False
 
     @pytest.fixture
     def store(self, mariadb: OutboxDatabase) -> Iterator[IOutboxStore]:

@@ -131,7 +131,7 @@ class _Crowd:
         return self._figures(crew.problems)
 
     def _writer(self, number: int, count: int) -> CrowdWriter:
-        # On MariaDB, rows are claimed on insert only at READ COMMITTED. Test the default too.
+        # On MariaDB, half of the writers use READ COMMITTED, and the others its default.
         committed = self.stage.database == "mariadb" and number < count / 2
         return CrowdWriter(
             stage=self.stage,

@@ -31,6 +31,7 @@ from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutbox
 from tests.adapters.orjson.everything import EVENTS, Everything, exact
 from tests.support.databases import OutboxDatabase
+from tests.support.sqlalchemy.claims import eager_claims
 from tests.support.sqlalchemy.outboxes import (
     lasting_outbox,  # noqa: F401  # a fixture
     stored_bytes,
@@ -159,8 +160,9 @@ def test_edge_case_values_round_trip_through_the_eager_path(
         for number, message in enumerate(_messages(AWKWARD))
     ]
     stored = store.store(messages, reservation=Reservation(claim_token="t", grace=A_MINUTE))
-    assert [row.claim.message for row in stored if row.claim is not None] == messages
-    store.release([row.claim for row in stored if row.claim is not None])
+    claims = eager_claims(store, stored)
+    assert [claim.message for claim in claims] == messages
+    store.release(claims)
 
     claimed = store.claim([row.id for row in stored], lease=A_MINUTE)
 

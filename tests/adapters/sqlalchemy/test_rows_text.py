@@ -12,6 +12,7 @@ from pragmatic_ddd.testing.messages import A_MINUTE, a_message, delivered, faile
 from pragmatic_ddd.testing.outbox_store.binding import row
 from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH, MAX_KEY_LENGTH, MAX_RECEIPT_LENGTH
 from tests.support.databases import OutboxDatabase, outbox_database
+from tests.support.sqlalchemy.claims import a_job_without_key, eager_claims
 from tests.support.sqlalchemy.outboxes import (
     lasting_outbox,  # noqa: F401  # a fixture
     lax_mariadb_engine,
@@ -105,8 +106,7 @@ def _check_told_apart(database: OutboxDatabase, texts: Sequence[str]) -> None:
     ]
 
     stored = store.store(messages, reservation=Reservation(claim_token="t", grace=A_MINUTE))
-    # Claimed on insert, because each belongs to an aggregate without other unsent rows.
-    claims = [row.claim for row in stored if row.claim is not None]
+    claims = eager_claims(store, stored)  # each has an aggregate without other unsent rows
     assert [row.message for row in claims] == messages
     assert store.release(claims) == len(texts)
     claimed = store.claim_pending(batch_size=len(texts), lease=A_MINUTE)
@@ -145,7 +145,7 @@ def test_an_odd_claim_token_proves_ownership(
     claims = []
     for token in ODD:
         reservation = Reservation(claim_token=token, grace=A_MINUTE)
-        (stored,) = store.store([a_message(of=token)], reservation=reservation)
+        (stored,) = store.store([a_job_without_key()], reservation=reservation)
         assert stored.claim is not None
         claims.append(stored.claim)
     strangers = [

@@ -15,6 +15,7 @@ from pragmatic_ddd.testing.serializer import REFUSALS, ValuesRecorded
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
 from tests.support.databases import OutboxDatabase, outbox_database
+from tests.support.sqlalchemy.claims import eager_claims
 from tests.support.sqlalchemy.databases import any_shop  # noqa: F401  # a fixture
 from tests.support.sqlalchemy.models import Order
 from tests.support.sqlalchemy.outboxes import (
@@ -164,8 +165,7 @@ def test_values_at_the_column_limits_round_trip(lasting_outbox: OutboxDatabase) 
         [message], reservation=Reservation(claim_token="\U00020000" * 64, grace=A_MINUTE)
     )
 
-    assert stored.claim is not None
-    assert store.release([stored.claim]) == 1
+    assert store.release(eager_claims(store, [stored])) == 1
     (claimed,) = store.claim_pending(batch_size=9, lease=A_MINUTE)
     entry = store.find(key)
     assert entry is not None

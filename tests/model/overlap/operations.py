@@ -149,7 +149,7 @@ def commit(process: Process, ledger: Ledger, *, may_claim: bool) -> StoredMessag
     reservation = Reservation(claim_token=secrets.token_hex(16), grace=LEASE) if may_claim else None
     with process.app.engine.connect() as connection:
         if process.setup.is_versioned:
-            if may_claim:  # at its default level, MySQL claims only jobs on insert
+            if may_claim:  # a higher level rules out a claim on insert
                 connection.execution_options(isolation_level=READ_COMMITTED)
             connection.execute(sa.select(process.aggregates).with_for_update())
         number = ledger.next_number()

@@ -10,7 +10,6 @@ from pragmatic_ddd_sqlalchemy.backends.interfaces.doctor import (
     IServerChecks,
     OpenTransaction,
     read_only_server,
-    slow_isolation_level,
 )
 from pragmatic_ddd_sqlalchemy.backends.mysql.process_list import query_sessions
 
@@ -77,7 +76,11 @@ class MySqlChecks(IDatabaseChecks):
         level = connection.get_isolation_level()
         # REPEATABLE READ is the default, and keeps every guarantee.
         if level not in ("READ COMMITTED", "REPEATABLE READ"):
-            yield slow_isolation_level(level)
+            yield warning(
+                f"transactions use {level} instead of READ COMMITTED, so their plain reads either "
+                "take locks or see uncommitted changes",
+                'use create_engine(url, isolation_level="READ COMMITTED")',
+            )
 
     def setting_problems(self, connection: sa.Connection) -> Iterator[Problem]:
         # These are not errors, because the relay may have another account or other settings.

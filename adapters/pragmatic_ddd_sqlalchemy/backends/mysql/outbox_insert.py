@@ -3,14 +3,14 @@
 A single row takes one statement, because the server reports its id. Several rows take three: read
 the clock, insert, and read the ids, since MySQL has no INSERT ... RETURNING.
 
-At READ COMMITTED, a row can be claimed on insert after a check for predecessors, which also reads
-the clock. That check is a separate SELECT, because a subquery on the INSERT's own table fails on
-the auto-increment column.
+Only a job without a key is claimed on insert. Any other row would need a check for predecessors,
+which a snapshot above READ COMMITTED can miss. The servers do not report a level that was set with
+SET TRANSACTION, and a locking read would make commits wait for the relay.
 """
 
 import datetime as dt
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple, Self
+from typing import Any, Self
 
 import attrs
 import sqlalchemy as sa
@@ -21,32 +21,14 @@ from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import Inserted, claima
 from pragmatic_ddd_sqlalchemy.backends.mysql.errors import number_of
 from pragmatic_ddd_sqlalchemy.backends.mysql.limits import limits_of
 from pragmatic_ddd_sqlalchemy.primitives.sql import Sql, render, schema_of
-from pragmatic_ddd_sqlalchemy.rows import as_json, batches, utc
+from pragmatic_ddd_sqlalchemy.rows import batches, utc
 from pragmatic_ddd_sqlalchemy.tables import UNCONFIRMED_AT
-
-_Aggregate = tuple[str, str]
 
 _UNCONFIRMED_STATE = {"status": "SENT", "sent_at": UNCONFIRMED_AT.replace(tzinfo=None)}
 _NULL_NOT_ALLOWED = 1048
 
-# Keys of ``Connection.info`` for what earlier inserts have seen. An outdated value costs only time.
+# A key of ``Connection.info`` for what earlier inserts saw. An outdated value costs only time.
 _DEFAULT_SCHEMA = "pragmatic_ddd.default_schema"
-_LEVELS_WITHOUT_CLAIMS = "pragmatic_ddd.levels_without_claims"
-
-# Above READ COMMITTED no row is claimed on insert, because a snapshot older than the aggregate's
-# lock could miss a predecessor.
-_RESERVE = """
-SELECT UTC_TIMESTAMP(6) AS clock, {is_read_committed} AS is_read_committed,
-    {is_read_committed} AND (
-        SELECT p.id FROM {outbox} AS p FORCE INDEX ({unsent})
-        WHERE p.unsent = 1 AND p.aggregate_type = a.aggregate_type
-            AND p.aggregate_id = a.aggregate_id AND NOT (p.claim_token <=> :claim_token)
-        LIMIT 1
-    ) IS NULL AS is_free
-FROM JSON_TABLE(:batch, '$[*]' COLUMNS (place FOR ORDINALITY,
-    aggregate_type {key} PATH '$.aggregate_type', aggregate_id {key} PATH '$.aggregate_id')) AS a
-ORDER BY a.place
-"""
 
 _CLOCK = "SELECT UTC_TIMESTAMP(6) AS clock"
 
@@ -80,20 +62,12 @@ FROM {texts} STRAIGHT_JOIN {outbox} AS o FORCE INDEX ({message_id}) ON o.message
 """
 
 
-class _Claims(NamedTuple):
-    """The reservation of each row that is claimed on insert, and the time if it was read."""
-
-    reservations: Sequence[Reservation | None]
-    clock: dt.datetime | None = None
-
-
 @attrs.frozen(kw_only=True)
 class MySqlInsert:
     """The statements that insert into one outbox table."""
 
     _table: sa.Table
     _clock: Sql
-    _reserve: Sql
     _insert: Sql
     _insert_one: Sql
     _insert_unconfirmed: Sql
@@ -105,7 +79,6 @@ class MySqlInsert:
         return cls(
             table=table,
             clock=render(_CLOCK, names),
-            reserve=render(_RESERVE, names),
             insert=render(_INSERT, {"sent_at": "", "sent_at_value": "", **names}),
             insert_one=render(_INSERT_ONE, names),
             insert_unconfirmed=render(
@@ -123,17 +96,15 @@ class MySqlInsert:
     ) -> dict[str, Inserted]:
         """Insert rows in the given order; see ``IOutboxDialect.insert``."""
         limits_of(connection).check_packet_size(rows)
-        claims = self._claims(connection, rows, reservation)
+        claims = _claims(rows, reservation)
         if len(rows) == 1:
-            inserted = self._insert_single_row(
-                connection, rows[0], claims.reservations[0], backdating
-            )
+            inserted = self._insert_single_row(connection, rows[0], claims[0], backdating)
             if inserted is not None:
                 return inserted
-        clock = claims.clock or self._read_clock(connection)
+        clock = self._read_clock(connection)
         values = [
             row | _initial_state(clock, claim, backdating)
-            for row, claim in zip(rows, claims.reservations, strict=True)
+            for row, claim in zip(rows, claims, strict=True)
         ]
         self._insert.execute_many(connection, values)
         return self._read_ids(connection, values)
@@ -196,53 +167,16 @@ class MySqlInsert:
                 connection.info[_DEFAULT_SCHEMA] = row.default_schema
         return inserted
 
-    def _claims(
-        self,
-        connection: sa.Connection,
-        rows: Sequence[dict[str, Any]],
-        reservation: Reservation | None,
-    ) -> _Claims:
-        """Decide which rows are claimed on insert."""
-        if reservation is None:
-            return _Claims([None] * len(rows))
-        claimable = list(zip(rows, claimable_on_insert(rows, reservation), strict=True))
-        to_check = {
-            _aggregate_of(row)
-            for row, is_claimable in claimable
-            if is_claimable and _needs_check(row)
-        }
-        free, clock = self._check_predecessors(connection, sorted(to_check), reservation)
-        reservations = []
-        for row, is_claimable in claimable:
-            is_claimed = is_claimable and (not _needs_check(row) or _aggregate_of(row) in free)
-            reservations.append(reservation if is_claimed else None)
-        return _Claims(reservations, clock)
 
-    def _check_predecessors(
-        self, connection: sa.Connection, aggregates: Sequence[_Aggregate], reservation: Reservation
-    ) -> tuple[set[_Aggregate], dt.datetime | None]:
-        """Return the aggregates that certainly have no unsent row, and the time if it was read."""
-        # A pooled connection can serve engines with different levels.
-        level = connection.get_execution_options().get("isolation_level")
-        levels_without_claims = connection.info.setdefault(_LEVELS_WITHOUT_CLAIMS, set())
-        if not aggregates or level in levels_without_claims:
-            return set(), None
-        keys = [{"aggregate_type": kind, "aggregate_id": key} for kind, key in aggregates]
-        parameters = {"batch": as_json(keys), "claim_token": reservation.claim_token}
-        found = self._reserve.execute(connection, parameters).all()
-        if not found[0].is_read_committed:
-            levels_without_claims.add(level)
-        free = {aggregate for aggregate, row in zip(aggregates, found, strict=True) if row.is_free}
-        return free, _naive_utc(found[0].clock)
-
-
-def _aggregate_of(row: Mapping[str, Any]) -> _Aggregate:
-    return row["aggregate_type"], row["aggregate_id"]
-
-
-def _needs_check(row: Mapping[str, Any]) -> bool:
-    """A claimable row without a version is a job without a key, which nothing precedes."""
-    return row["aggregate_version"] is not None
+def _claims(
+    rows: Sequence[dict[str, Any]], reservation: Reservation | None
+) -> list[Reservation | None]:
+    """Return the reservation of each row that is claimed on insert."""
+    # A claimable row without a version is a job without a key, which nothing precedes.
+    return [
+        reservation if is_claimable and row["aggregate_version"] is None else None
+        for row, is_claimable in zip(rows, claimable_on_insert(rows, reservation), strict=True)
+    ]
 
 
 def _naive_utc(clock: dt.datetime | str) -> dt.datetime:

@@ -8,6 +8,7 @@ import sqlalchemy as sa
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd.testing.messages import a_message, a_reservation
 from tests.support.databases import mariadb_engine, outbox_database, own_database
+from tests.support.sqlalchemy.claims import a_job_without_key
 from tests.support.sqlalchemy.statements import statements_of
 
 pytestmark = pytest.mark.service("mariadb")
@@ -27,10 +28,12 @@ def store_one(store, connection, aggregate_id):
     return stored, [statement.split()[0] for statement in statements]
 
 
-def test_a_row_takes_one_statement_at_repeatable_read(outbox):
+@pytest.mark.parametrize("level", ["READ COMMITTED", "REPEATABLE READ"])
+def test_a_row_takes_one_statement(outbox, level):
     store = outbox.store()
     with outbox.engine.connect() as connection:
-        store_one(store, connection, "first")  # it learns the connection's level
+        connection.execution_options(isolation_level=level)
+        store_one(store, connection, "first")  # it reads the connection's limits
 
         stored, statements = store_one(store, connection, "second")
 
@@ -42,16 +45,12 @@ def test_a_row_takes_one_statement_at_repeatable_read(outbox):
     assert abs(entry.created_at - dt.datetime.now(dt.UTC)) < dt.timedelta(minutes=1)
 
 
-def test_the_same_connection_claims_on_insert_at_read_committed(outbox):
+def test_a_job_without_a_key_is_claimed_by_its_insert(outbox):
     store = outbox.store()
-    with outbox.engine.connect() as connection:
-        store_one(store, connection, "first")
-        connection.execution_options(isolation_level="READ COMMITTED")
-
-        stored, statements = store_one(store, connection, "second")
+    with outbox.engine.begin() as connection:
+        (stored,) = store.store_in(connection, [a_job_without_key()], a_reservation())
 
     entry = store.find(stored.message.message_id)
-    assert statements == ["SELECT", "INSERT"]
     assert entry.due_at == entry.created_at + a_reservation().grace
     assert store.release([stored.claim]) == 1
 

@@ -29,7 +29,7 @@ class Budget(NamedTuple):
         troubled_round: A round with failures, a dead letter, and parked and released rows.
         events_of_a_commit: Storing any number of aggregate events in a commit.
         recorded_event: Recording an event on a connection.
-        eager_result: Writing the result of an eager send.
+        eager_event: Storing one event, claiming it, and writing the result of its eager send.
         purge_batch: Purging one batch of old rows.
         chores: Rescheduling and measuring the backlog when there is nothing to do.
     """
@@ -38,7 +38,7 @@ class Budget(NamedTuple):
     troubled_round: int
     events_of_a_commit: int
     recorded_event: int
-    eager_result: int
+    eager_event: int
     purge_batch: int
     chores: int
 
@@ -49,7 +49,7 @@ _WITH_RETURNING = Budget(
     troubled_round=7,
     events_of_a_commit=1,
     recorded_event=1,
-    eager_result=1,
+    eager_event=2,
     purge_batch=2,
     chores=2,
 )
@@ -62,7 +62,7 @@ _BUDGETS = {
         troubled_round=14,
         events_of_a_commit=3,
         recorded_event=1,
-        eager_result=2,
+        eager_event=7,  # the claim follows the commit
         purge_batch=2,
         chores=2,
     ),
@@ -153,9 +153,9 @@ def test_an_eager_commit_including_its_result(
         database.check_all_sent()
         about_the_outbox = _about_the_outbox(database, change)
 
-    _check(about_the_outbox, budget.events_of_a_commit + budget.eager_result)
+    _check(about_the_outbox, budget.eager_event)
     # The order is read and written, as it would be without an event.
-    _check(everything, budget.events_of_a_commit + budget.eager_result + 2)
+    _check(everything, budget.eager_event + 2)
 
 
 def test_an_event_recorded_on_a_connection(

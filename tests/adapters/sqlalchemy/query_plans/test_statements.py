@@ -111,7 +111,7 @@ def test_the_number_of_statements_is_constant_on_sqlite(sqlite: OutboxDatabase) 
 @pytest.mark.service("mariadb")
 def test_the_number_of_statements_is_constant_on_mariadb(mariadb: OutboxDatabase) -> None:
     # The server reports the id of a single row, so it is not read back.
-    _check_counts(mariadb, insert_one=2, insert=3, claim=3, dead_letter=2, begin=2)
+    _check_counts(mariadb, insert_one=1, insert=3, claim=3, dead_letter=2, begin=2)
 
 
 def _fill(database: OutboxDatabase, events: int = 3000) -> None:

@@ -15,6 +15,7 @@ from pragmatic_ddd_sqlalchemy.connections import outages
 from tests.services.disposable import disposable
 from tests.support.databases import EVERY_DATABASE, outbox_database
 from tests.support.outbox_builders import a_message, eventually, seconds
+from tests.support.sqlalchemy.claims import a_job_without_key
 from tests.support.sqlalchemy.gated_store import behind_a_gate
 from tests.support.sqlalchemy.outboxes import engine_of
 
@@ -104,7 +105,7 @@ def test_a_row_claimed_on_insert_uses_no_attempt_if_the_writer_loses_its_commit(
     reservation = Reservation(claim_token="eager", grace=_LEASE)
     with behind_a_gate(outbox, isolation_level="READ COMMITTED") as (gate, store):
         with losing_the_commit_response(gate, store.engine), store.engine.begin() as connection:
-            store.store_in(connection, [a_message()], reservation)
+            store.store_in(connection, [a_job_without_key()], reservation)
         outbox.pass_time(_LEASE)
 
         (claimed,) = claim(store)

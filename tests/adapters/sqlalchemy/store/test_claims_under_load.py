@@ -34,7 +34,10 @@ def _assert_each_arrives_once_in_order(
         assert broker.taken == traffic.stored >= events
         backlog = database.store().backlog()
         assert (backlog.pending, backlog.processing, backlog.failed) == (0, 0, 0)
-        assert traffic.born_owned > traffic.stored / 10
+        if engine.name in {"mysql", "mariadb"}:
+            assert traffic.born_owned == 0
+        else:
+            assert traffic.born_owned > traffic.stored / 10
 
 
 @pytest.mark.service("postgresql")

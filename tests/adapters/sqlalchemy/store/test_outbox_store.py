@@ -35,6 +35,7 @@ from tests.support.databases import (
     sqlite_engine,
 )
 from tests.support.outbox_builders import eventually
+from tests.support.sqlalchemy.claims import a_job_without_key
 from tests.support.sqlalchemy.statements import once_after
 
 AN_HOUR = dt.timedelta(hours=1)
@@ -356,17 +357,13 @@ def test_serializable_transactions_get_no_conflicts_from_the_outbox() -> None:
 
 
 @pytest.mark.service("mariadb")
-@pytest.mark.parametrize(
-    ("level", "is_owned"),
-    [("READ COMMITTED", True), ("REPEATABLE READ", False), ("SERIALIZABLE", False)],
-)
-def test_claim_on_insert_depends_on_the_isolation_level_on_mariadb(
-    level: str, *, is_owned: bool
-) -> None:
+@pytest.mark.parametrize("level", ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"])
+def test_only_a_job_without_a_key_is_claimed_on_insert_on_mariadb(level: str) -> None:
     with outbox_database(mariadb_engine(level)) as database:
-        (stored,) = database.store().store([a_message()], reservation=a_reservation())
+        messages = [a_message(), a_job_without_key()]
+        stored = database.store().store(messages, reservation=a_reservation())
 
-        assert (stored.claim is not None) is is_owned
+        assert [row.claim is not None for row in stored] == [False, True]
 
 
 @pytest.mark.service("mariadb")

@@ -7,7 +7,7 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd.ports.deliveries import DeliveryResult, DeliveryStatus
-from pragmatic_ddd.testing.messages import A_MINUTE, a_message, a_reservation
+from pragmatic_ddd.testing.messages import A_MINUTE, a_message
 from pragmatic_ddd_sqlalchemy.deliveries.changes import DeliveryChanges
 from pragmatic_ddd_sqlalchemy.deliveries.selection import SubscriberSql
 from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
@@ -150,7 +150,8 @@ def test_a_relay_does_not_overtake_a_row_that_is_newer_than_its_snapshot(proxied
     writer = an_app(engine).outbox.store
 
     def store_two_versions():
-        writer.store([a_message(version=1)], reservation=a_reservation())  # an eager publisher's
+        (first,) = writer.store([a_message(version=1)])
+        assert writer.claim([first.id], lease=A_MINUTE)  # as an eager publisher does
         writer.store([a_message(version=2)])
 
     before_next_lock(proxied, store_two_versions)

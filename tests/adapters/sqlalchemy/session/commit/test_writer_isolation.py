@@ -1,6 +1,6 @@
 """Event order holds at every isolation level of the application."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 import pytest
 import sqlalchemy as sa
@@ -31,7 +31,9 @@ def a_counter(what: str) -> Counter:
     return counter
 
 
-def _is_deleted_and_inserted_again(shop: Shop, *, is_refused_first: bool = False) -> None:
+def _is_deleted_and_inserted_again(
+    shop: Shop, *, is_refused_first: bool = False, first_statements: Sequence[str] = ()
+) -> None:
     with shop.sessions.begin() as session:
         session.add(a_counter("new"))
     store = shop.outbox.store
@@ -41,6 +43,8 @@ def _is_deleted_and_inserted_again(shop: Shop, *, is_refused_first: bool = False
     store.mark_sent([Delivered(claimed=row, receipt="") for row in claimed])
 
     with shop.sessions() as inserting:
+        for statement in first_statements:
+            inserting.execute(sa.text(statement))
         inserting.execute(sa.select(sa.func.count()).select_from(store.table)).all()  # a snapshot
         with shop.sessions.begin() as deleting:
             counter = deleting.get_one(Counter, "c1")
@@ -77,3 +81,16 @@ def test_on_mariadb_a_new_aggregate_does_not_overtake_the_deletion_of_its_predec
 
     assert len(mariadb_shop.owners()) == 3
     assert not mariadb_shop.owners()[-1]
+
+
+@pytest.mark.service("mariadb")
+def test_on_mariadb_a_level_for_one_transaction_does_not_let_an_event_overtake() -> None:
+    with shop_at(servers.mariadb_url(), isolation_level="READ COMMITTED") as shop:
+        statements = ["SET TRANSACTION ISOLATION LEVEL REPEATABLE READ"]
+        if has_snapshot_isolation(shop.engine):  # it would reject the insert
+            statements.insert(0, "SET innodb_snapshot_isolation = OFF")
+
+        _is_deleted_and_inserted_again(shop, first_statements=statements)
+
+        assert len(shop.owners()) == 3
+        assert not shop.owners()[-1]
