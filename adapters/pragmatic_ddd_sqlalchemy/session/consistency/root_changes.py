@@ -54,5 +54,5 @@ class UncheckedRoots:
         self.written |= released.written
 
 
-class ExpectedVersions(set[State]):
-    """The roots whose ``expect_version`` the transaction has called."""
+class ExpectedVersions(dict[State, AggregateRoot]):
+    """The roots whose ``expect_version`` was called. A reloaded one could have a later version."""

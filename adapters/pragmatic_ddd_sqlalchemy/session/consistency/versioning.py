@@ -380,7 +380,7 @@ def _version_at_load(aggregate: AggregateRoot) -> object:
     if version_key(state.mapper) is None:  # a repository may advance a plain column
         return aggregate.version if "version" in state.mapper.column_attrs else None
     if work is not None:  # so that even a plain session's commit detects a later change
-        work.transaction_parts[ExpectedVersions].add(state)
+        work.transaction_parts[ExpectedVersions][state] = aggregate
     for frame in () if stack is None else stack.frames[stack.first_frame :]:
         loaded = frame.parts[EarlierVersions].loaded
         if state.key in loaded:

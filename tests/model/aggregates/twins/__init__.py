@@ -7,7 +7,7 @@ The rule has four exceptions:
 1. ``work.remove`` equals ``session.delete`` at the commit, but after any flush, queries omit the
    aggregate. An explicit flush, a savepoint or an unfilterable query may delete it earlier.
 2. After ``Line(order=order)``, ``order.lines`` shows the line once, and an explicit flush or the
-   commit stores it.
+   commit stores it. The commit raises if a loaded list shows a new line that has no order.
 3. After "pop, get", a read that does not autoflush still finds the row.
 4. If one flush changes a list and deletes its parent, the listeners follow the objects, whereas
    SQLAlchemy leaves new children and an orphan's descendants to the database's cascade.

@@ -50,9 +50,12 @@ def build_line_then_decide(program):
         add = "session.add" if uses_session else f"{_order(order_id)}.lines.append"
         program.write(f"{add}(line)")
         program.rows["lines"][line_id] = row
-    elif has_order:
+        return
+    if has_order:
         program.write("line.order = None")
         program.backref_lines.remove(line_id)
+    if program.style.is_declarative:  # the commit rejects a line that its product still lists
+        program.write("line.product = None")
 
 
 def add_order(program):

@@ -198,10 +198,9 @@ def test_a_stale_root_stays_stale(any_theatre):
 @on_servers
 def test_an_expected_version_is_checked_at_the_commit(any_theatre):
     with any_theatre.shop.sessions() as session:
-        show = session.get(Show, 1)
-        show.expect_version(1)
+        session.get(Show, 1).expect_version(1)
         book(any_theatre, 2)
-        edit(show.seats[0])
+        edit(session.get(Seat, 1))
         with pytest.raises(StaleDataError):
             session.commit()
 
