@@ -3,17 +3,18 @@
 Otherwise a transaction that has loaded the root earlier would pass its version check, and overwrite
 the change. Two mechanisms do this, with or without an application:
 
-- The column's ``onupdate`` covers statements on the ``Table``. A flush sets the version itself.
+- The column's ``onupdate`` covers statements on the ``Table``, except during a flush.
 - A statement on the class gets ``version + 1`` as a value. SQLAlchemy then increments the version
   of a loaded root, so a stale one stays stale. After an ``onupdate``, it would reload the version.
 """
 
-import functools
+import weakref
 from collections.abc import Iterable, Mapping
+from contextvars import ContextVar
 from typing import Any
 
 import sqlalchemy as sa
-from sqlalchemy.orm import Mapper, RelationshipProperty
+from sqlalchemy.orm import Mapper, RelationshipProperty, Session
 
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd_sqlalchemy.instrumentation.bulk_statements import (
@@ -24,6 +25,7 @@ from pragmatic_ddd_sqlalchemy.instrumentation.bulk_statements import (
 from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
 
 _HAS_OUR_ONUPDATE = "pragmatic_ddd.onupdate"  # a key in Column.info
+_HAS_POST_UPDATE = "pragmatic_ddd.post_update"  # a key in Table.info
 _SYNCHRONIZE = "synchronize_session"
 # The attribute with an upsert's assignments, for each kind of clause.
 _UPSERT_VALUES = {
@@ -31,39 +33,58 @@ _UPSERT_VALUES = {
     "on_duplicate_key_update": "update",
 }
 
+# A bound parameter's function receives no connection by which to find the session.
+_last_flushed: ContextVar[weakref.ref[Session] | None] = ContextVar("last_flushed", default=None)
+
 
 def _counter_of(mapper: Mapper[Any]) -> sa.Column[Any] | None:
     """Return a root's integer version column, unless the program or the database maintains it."""
     column = mapper.version_id_col
     if not issubclass(mapper.class_, AggregateRoot) or not isinstance(column, sa.Column):
         return None
+    if not isinstance(column.table, sa.Table):  # the class is mapped to a query
+        return None
     is_integer = isinstance(getattr(column.type, "impl_instance", column.type), sa.Integer)
     return column if is_integer and mapper.version_id_generator is not False else None
 
 
-def _prepare(mapper: Mapper[Any], _cls: type) -> None:
+def _add_onupdate(mapper: Mapper[Any], _cls: type) -> None:
     column = _counter_of(mapper)
-    if column is not None:
-        _intercept_statements()
-        if column.onupdate is None and mapper.local_table is column.table and not mapper.single:
-            column.onupdate = sa.ColumnDefault(column + 1, for_update=True)
-            column.info[_HAS_OUR_ONUPDATE] = True
+    if column is None or column.onupdate is not None or _HAS_POST_UPDATE in column.table.info:
+        return
+    step = sa.bindparam("version_step", callable_=_step, type_=sa.Integer, unique=True)
+    column.onupdate = sa.ColumnDefault(column + step, for_update=True)
+    column.info[_HAS_OUR_ONUPDATE] = True
+
+
+def _note_flush(session: Session, _context: object, _instances: object) -> None:
+    _last_flushed.set(weakref.ref(session))
+
+
+def _step() -> int:
+    """Keep the version in a flush listener, such as one that maintains a counter.
+
+    The flush would otherwise conflict with itself if it also writes that root.
+    """
+    reference = _last_flushed.get()
+    session = None if reference is None else reference()
+    return 0 if session is not None and session._flushing else 1  # noqa: SLF001
 
 
 def _exempt_post_updates(mapper: Mapper[Any], _cls: type) -> None:
     """Keep a new root at version 1. The UPDATE that completes its INSERT sets no version."""
-    for relationship in mapper.iterate_properties:
-        if isinstance(relationship, RelationshipProperty) and relationship.post_update:
-            for _, foreign_key in relationship.synchronize_pairs:
-                for column in foreign_key.table.columns:
-                    if column.info.pop(_HAS_OUR_ONUPDATE, False):
-                        column.onupdate = None
-
-
-@functools.cache
-def _intercept_statements() -> None:
-    intercept("update", _advance_in_update)
-    intercept("insert", _advance_in_upsert)
+    tables = {
+        foreign_key.table
+        for relationship in mapper.iterate_properties
+        if isinstance(relationship, RelationshipProperty) and relationship.post_update
+        for _, foreign_key in relationship.synchronize_pairs
+    }
+    for table in tables:
+        if isinstance(table, sa.Table):
+            table.info[_HAS_POST_UPDATE] = True
+            for column in table.columns:
+                if column.info.pop(_HAS_OUR_ONUPDATE, False):
+                    column.onupdate = None
 
 
 def _advance_in_update(bulk: BulkStatement) -> None:
@@ -151,6 +172,11 @@ def _has_loaded_roots(bulk: BulkStatement) -> bool:
     return any(isinstance(instance, bulk.mapper.class_) for instance in instances)
 
 
+add_listener(Session, "before_flush", _note_flush, insert=True)
+intercept("update", _advance_in_update)
+intercept("insert", _advance_in_upsert)
 # A statement on the table may run before the mapper is configured.
-add_listener(AggregateRoot, "after_mapper_constructed", _prepare, propagate=True)
+add_listener(AggregateRoot, "after_mapper_constructed", _add_onupdate, propagate=True)
+# For the classes that were mapped before this import.
+add_listener(Mapper, "mapper_configured", _add_onupdate)
 add_listener(Mapper, "mapper_configured", _exempt_post_updates)

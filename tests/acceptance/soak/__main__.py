@@ -60,7 +60,8 @@ def _soak(url: str, minutes: float) -> dict[str, Any]:
     engine = sa.create_engine(url, poolclass=sa.NullPool)
     shop.Base.metadata.create_all(engine)
     with orm.Session(engine) as session, session.begin():
-        session.execute(sa.insert(shop.Account), [{"id": key, "charges": 0} for key in ACCOUNTS])
+        accounts = [{"id": key, "charges": 0} for key in ACCOUNTS]
+        session.execute(sa.insert(shop.Account.__table__), accounts)
     with deployed(url, _LOGS) as processes:
         traffic = Traffic([processes[name].address for name in ("web", "web-restarted")])
         with traffic.running():

@@ -1,9 +1,12 @@
 """A bulk statement advances a root's version, and is rejected if it could break an invariant."""
 
+import asyncio
+
 import pytest
 import sqlalchemy as sa
 from sqlalchemy import orm
 from sqlalchemy.dialects import mysql, postgresql, sqlite
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm.exc import StaleDataError
 
 from pragmatic_ddd.errors import UnitOfWorkError
@@ -175,6 +178,20 @@ def test_a_flush_still_advances_the_version_once(session):
     assert versions(session, Product) == [2, 2, 1, 1]
 
 
+def test_a_flush_listener_can_maintain_a_counter_of_a_loaded_root(session):
+    products = Product.__table__
+    count = products.update().filter_by(id=1).values(stock=products.c.stock + 1)
+    sa.event.listen(session, "after_flush", lambda *_: session.connection().execute(count))
+    product = session.get(Product, 1)
+    for price in (1, 2):
+        product.price = price
+        session.flush()
+    assert versions(session, Product)[0] == 3
+
+    session.connection().execute(count)
+    assert versions(session, Product)[0] == 4
+
+
 def test_a_new_root_with_a_post_update_has_version_1(session):
     session.add(Customer(id=1, address=Address(id=1)))
     session.commit()
@@ -286,6 +303,33 @@ def test_a_backfill_opts_out_or_uses_the_table(session, backfill, has_listener):
     backfill(session)
 
     assert session.execute(sa.select(Order.total, Order.version)).all() == [(5, 2), (5, 2)]
+
+
+def test_an_update_still_returns_the_loaded_root(session):
+    product = session.get(Product, 1)
+    if session.get_bind().dialect.update_returning:
+        assert session.scalars(restock(Product).returning(Product)).all() == [product]
+    else:
+        assert session.execute(restock(Product)).rowcount == 1
+
+    assert (product.stock, product.version) == (110, 2)
+
+
+def test_an_async_session_follows_the_same_rules(tmp_path):
+    async def run():
+        engine = create_async_engine(f"sqlite+aiosqlite:///{tmp_path}/shop.db")
+        Application.service("shop", engine, metadata=sa.MetaData(), roles=[])
+        async with engine.begin() as connection:
+            await connection.run_sync(Base.metadata.create_all)
+        async with AsyncSession(engine) as session:
+            with pytest.raises(UnitOfWorkError, match="bulk write of Line"):
+                await session.execute(sa.delete(Line))
+            session.add(product := Product(id=1, stock=10))
+            await session.execute(restock(Product))
+            assert (product.stock, product.version) == (110, 2)
+        await engine.dispose()
+
+    asyncio.run(run())
 
 
 def test_whole_roots_can_be_deleted(session):

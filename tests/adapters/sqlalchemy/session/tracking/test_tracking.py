@@ -271,8 +271,9 @@ def test_events_survive_bulk_statements_on_the_aggregates_table(any_shop: Shop) 
         order.say_paid()
         session.execute(sa.update(Order).values(paid=True))
 
-    assert any_shop.places()[1:] == [("order.paid", "o1", 2, 0)]
-    assert any_shop.orders() == {"o1": (True, 2)}
+    # The statement and the event each advance the version.
+    assert any_shop.places()[1:] == [("order.paid", "o1", 3, 0)]
+    assert any_shop.orders() == {"o1": (True, 3)}
 
 
 def test_events_of_an_aggregate_deleted_in_bulk_are_stored(shop: Shop) -> None:
