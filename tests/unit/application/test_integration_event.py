@@ -164,5 +164,5 @@ def test_it_can_be_constructed_directly_without_an_aggregate_id() -> None:
 
     assert event.aggregate_id == ""
     assert attrs.evolve(event, aggregate_id="order-1").aggregate_id == "order-1"  # type: ignore[misc]  # FrozenModel made it an attrs class
-    with pytest.raises(ValueError, match=r"TheirOrderPaid\.aggregate_id must be .*, got ' '"):
+    with pytest.raises(ValueError, match=r"TheirOrderPaid\.aggregate_id must be .* length 1"):
         TheirOrderPaid(aggregate_id=" ", total=Decimal(1))

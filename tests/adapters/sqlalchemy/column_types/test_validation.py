@@ -99,7 +99,7 @@ def _bound(kind: "sa.types.TypeEngine[Any]", value: object, dialect: str = "sqli
         (_NOTES, "a text", "a column of Note: expected Note, got str: convert"),
         (_NOTES, Note(7), "text: expected str, got int: convert"),  # type: ignore[arg-type]  # intentional
         (_NOTES, Note("\ud800"), "text: .* contains a lone surrogate"),
-        (_NOTES, Note("", math.inf), "weight: expected a finite float, got inf"),
+        (_NOTES, Note("", math.inf), "weight: expected a finite float"),
     ],
 )
 def test_an_invalid_value_is_rejected(

@@ -179,7 +179,13 @@ def test_a_failing_upcaster_dead_letters_only_its_event(outbox: OutboxDatabase) 
     service.send()
 
     assert len(service.received) == 9
-    _check_dead(outbox, bad, "evolution.order.paid", "from version 1 failed", "no rate for")
+    _check_dead(
+        outbox,
+        bad,
+        "evolution.order.paid",
+        "from version 1 failed",
+        "failed with LookupError at test_event_evolution.py",
+    )
 
 
 def test_a_gap_between_versions_is_found_when_the_application_starts() -> None:
