@@ -11,7 +11,7 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 
 from pragmatic_ddd import IUnitOfWork
-from pragmatic_ddd.errors import UnitOfWorkError
+from pragmatic_ddd.errors import ConcurrencyError, UnitOfWorkError
 from pragmatic_ddd_pytest import OutboxTester
 from tests.adapters.app.execution.bank import Account, Bank, Deposited, deposit, sync_only
 
@@ -73,6 +73,17 @@ def test_it_fails_if_its_closure_has_the_aggregate_of_another_session(bank, is_c
             bank.app.execute(closure(credit, account))
 
     assert bank.stored() == ([0, 0], 0)
+
+
+@sync_only
+def test_a_retry_fails_too(bank):
+    def credit_after_a_conflict(account, work):
+        credit(account, work)
+        if account.balance == 2:
+            raise ConcurrencyError("of another transaction")
+
+    with pytest.raises(UnitOfWorkError, match=OUTSIDE):
+        execute_bound(bank, partial, credit_after_a_conflict)
 
 
 @sync_only
