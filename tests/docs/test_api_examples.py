@@ -83,6 +83,7 @@ def _run(code, service):
         return
     with service["app"].unit_of_work() as work, contextlib.suppress(RetryLater):
         exec(code, names | {"work": work})
+        work.rollback()  # an example may enqueue a job and leave the commit to its reader
     service["app"].shutdown()
 
 

@@ -407,7 +407,7 @@ def test_outbox_unit_of_work_rejects_a_repository_on_another_engine(app, tmp_pat
     tabs.create(other.engine)
 
     with pytest.raises(UnitOfWorkError, match="events of tab would be committed separately"):
-        commit_without_session(app, transactions, Tab(id=1).note(1))
+        transactions.execute(lambda: commit_without_session(app, transactions, Tab(id=1).note(1)))
 
     assert stored(app) == ([], [])
     with other.engine.connect() as connection:

@@ -43,7 +43,8 @@ def test_in_a_session_a_rollback_or_close_discards_the_event(shop: Shop) -> None
         session.rollback()
         session.commit()
         recorder.record("test.job", "j1", happened())
-        session.close()
+        with pytest.raises(UnitOfWorkError, match="was discarded"):
+            session.close()
         session.commit()
 
     assert shop.rows() == []
