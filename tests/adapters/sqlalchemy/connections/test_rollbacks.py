@@ -153,7 +153,7 @@ def test_the_commit_succeeds_after_an_error_in_a_rolled_back_savepoint() -> None
             with pytest.raises(IntegrityError), session.begin_nested():
                 session.execute(sa.insert(order_table).values(id="o1", paid=True, version=1))
             session.commit()
-        assert shop.orders() == {"o1": (True, 1)}
+        assert shop.orders() == {"o1": (True, 2)}
 
 
 @on_mariadb

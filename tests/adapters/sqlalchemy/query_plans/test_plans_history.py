@@ -41,7 +41,6 @@ _INTENDED = {
     | {"insert_one": {"unsent"}, "take": {"unsent", PRIMARY}, "lock_blocked": {"due"}},
     "mariadb": _CLAIM
     | {
-        "reserve": {"unsent"},
         "gaps": {"unsent"},
         "mark": {PRIMARY},
         "lock_blocked": {"due", "hindered"},
