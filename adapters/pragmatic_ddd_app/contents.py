@@ -9,7 +9,7 @@ import functools
 import types
 import uuid
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any
+from typing import Any, cast
 
 import attrs
 
@@ -58,12 +58,11 @@ def aggregates_in(holder: object) -> Iterator[AggregateRoot]:
         if id(value) in seen:
             continue
         seen[id(value)] = value
-        cls = type(value)
+        cls: type = type(value)
         if issubclass(cls, AggregateRoot):
             yield value
         elif issubclass(cls, COLLECTIONS):
             pending += without_scalars(value.values() if issubclass(cls, dict) else value)
         elif not hasattr(cls, "__mapper__"):  # reading its fields would load its relationships
-            pending += without_scalars(
-                [getattr(value, field.name, None) for field in fields_of(cls)]
-            )
+            fields = fields_of(cast("type", cls))
+            pending += without_scalars([getattr(value, field.name, None) for field in fields])

@@ -53,7 +53,8 @@ class InputSnapshot:
         seen: set[int] = set()
         while pending:
             value = pending.pop()
-            if id(value) not in seen and (read := _reader_of(type(value))) is not None:
+            cls: type = type(value)
+            if id(value) not in seen and (read := _reader_of(cls)) is not None:
                 seen.add(id(value))
                 state = read(value)
                 self._states.append((value, read, state))
@@ -63,7 +64,8 @@ class InputSnapshot:
         found: list[Any] = list(held)  # Any: its class is checked
         for value in found:  # it grows, so the nearest objects come first
             capacity = max(_MAX_HELD_OBJECTS - len(found), 0)
-            read = _reader_of(type(value))
+            cls: type = type(value)
+            read = _reader_of(cls)
             if read in (_file_position, _iterator_position):
                 self._states.append((value, read, read(value)))
             elif issubclass(type(value), COLLECTIONS):

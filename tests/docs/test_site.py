@@ -96,7 +96,7 @@ def test_every_warning_code_and_setting_has_an_index_entry_and_an_anchor(site, c
 @pytest.mark.parametrize(
     ("query", "address"),
     [
-        ("shared-engine", "warnings.html#warning-shared-engine"),
+        ("events-discarded", "warnings.html#warning-events-discarded"),
         ("outbox.poll-interval", "configuration.html#setting-outbox-poll-interval"),
         ("OUTBOX_POLL_INTERVAL", "configuration.html#setting-outbox-poll-interval"),
     ],

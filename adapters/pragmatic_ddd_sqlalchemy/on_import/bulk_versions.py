@@ -42,7 +42,8 @@ def _counter_of(mapper: Mapper[Any]) -> sa.Column[Any] | None:
     column = mapper.version_id_col
     if not issubclass(mapper.class_, AggregateRoot) or not isinstance(column, sa.Column):
         return None
-    if not isinstance(column.table, sa.Table):  # the class is mapped to a query
+    table: sa.FromClause = column.table
+    if not isinstance(table, sa.Table):  # the class is mapped to a query
         return None
     is_integer = isinstance(getattr(column.type, "impl_instance", column.type), sa.Integer)
     return column if is_integer and mapper.version_id_generator is not False else None

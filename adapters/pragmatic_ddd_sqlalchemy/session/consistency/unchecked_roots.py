@@ -266,5 +266,5 @@ def _connection(session: Session, mapper: AnyMapper) -> sa.Connection:
 
 
 def _state_in(session: Session, identity: Identity) -> State | None:
-    root = session.identity_map.get(identity)
+    root: object = session.identity_map.get(identity)
     return None if root is None else attributes.instance_state(root)

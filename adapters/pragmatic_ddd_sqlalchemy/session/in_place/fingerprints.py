@@ -20,7 +20,7 @@ from pragmatic_ddd.domain.tracking import state_of
 IMMUTABLE = (str, bytes, dt.date, dt.time, dt.timedelta, uuid.UUID, enum.Enum, numbers.Number)
 
 _NEVER_PARTS = (*IMMUTABLE, tuple, frozenset, dt.tzinfo, types.BuiltinFunctionType)
-WEAK = (
+WEAK: tuple[type, ...] = (
     weakref.WeakKeyDictionary,
     weakref.WeakValueDictionary,
     weakref.WeakSet,

@@ -34,7 +34,8 @@ def stored_sets(mapper: Mapper[Any]) -> list[Relationship]:
 
 def hash_follows_id(cls: type) -> bool:
     """Return whether the hash of an instance changes when it gets its id."""
-    return cls.__hash__ is Entity.__hash__
+    hash_method: object = cls.__hash__
+    return hash_method is Entity.__hash__
 
 
 def set_fix(member: type) -> str:

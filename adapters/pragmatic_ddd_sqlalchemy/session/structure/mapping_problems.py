@@ -45,7 +45,7 @@ def aggregate_problems(roots: Collection[Mapper[Any]], dialect: sa.Dialect) -> l
         problems += rounded_columns(mapper, dialect)
         problems += optional_composites(mapper)
         problems += _identity_problems(mapper)
-    with_invariants = [root for root in roots if invariants_of(root.class_)]
+    with_invariants = [root for root in roots if invariants_of(cast("type", root.class_))]
     for mapper in with_children(with_invariants, only_certain=True):
         problems += _unloaded_relationships(mapper)
     return list(dict.fromkeys(problems))  # a subclass repeats those of its base
