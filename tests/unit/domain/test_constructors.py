@@ -165,7 +165,11 @@ def test_an_event_can_call_its_post_init_itself():
             self.__attrs_init__(aggregate_id=aggregate_id)
             self.__post_init__()
 
-    for event_class in (Paid, Shipped):
+    class PaidLate(Paid, name="shop.paid-late"):
+        def __attrs_post_init__(self):
+            super().__attrs_post_init__()
+
+    for event_class in (Paid, Shipped, PaidLate):
         with pytest.raises(ValueError, match="checked"):
             event_class(aggregate_id=1)
 
