@@ -9,7 +9,7 @@ results, so it is rejected::
 
 If the decimal is the first operand, its comparator rejects the expression when it is built.
 Otherwise the other operand's type builds it, and ``ExactSqliteCompiler`` rejects it when the
-statement is compiled. That compiler also checks functions, ``case`` and ``cast``.
+statement is compiled. That compiler also checks functions, ``case``, ``cast`` and assignments.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -238,11 +238,39 @@ class ExactSqliteCompiler(SQLiteCompiler):
         sql: str = super().visit_cast(cast, **kwargs)  # type: ignore[no-untyped-call]
         return sql
 
+    def visit_insert(self, *args: Any, **kwargs: Any) -> str:  # noqa: ANN401  # as above
+        """Compile an INSERT, and check its values."""
+        sql: str = super().visit_insert(*args, **kwargs)  # type: ignore[no-untyped-call]
+        self._check_assignments()
+        return sql
+
+    def visit_update(self, *args: Any, **kwargs: Any) -> str:  # noqa: ANN401  # as above
+        """Compile an UPDATE, and check its values."""
+        sql: str = super().visit_update(*args, **kwargs)
+        self._check_assignments()
+        return sql
+
     def visit_type_coerce(self, type_coerce: "sa.TypeCoerce[Any]", **kwargs: Any) -> str:  # noqa: ANN401  # as above
         """Compile an expression unchecked, because its author has stated what it returns."""
         kwargs[_IS_COERCED] = True
         sql: str = super().visit_type_coerce(type_coerce, **kwargs)  # type: ignore[no-untyped-call]
         return sql
+
+    def _check_assignments(self) -> None:
+        # By now, the ORM has replaced the names of attributes with their columns.
+        statement: Any = getattr(self.dml_compile_state, "statement", None)
+        for key, value in (getattr(statement, "_values", None) or {}).items():
+            column = statement.table.c.get(key) if isinstance(key, str) else key
+            source = value.type.dialect_impl(self.dialect)
+            if column is not None and _changes_scale(
+                source, column.type.dialect_impl(self.dialect)
+            ):
+                raise ColumnValueError(
+                    "exact decimals",
+                    f"on SQLite, an expression of the type {value.type!r} would be stored without "
+                    f"rescaling in {column}, which is {column.type!r}: write each constant as "
+                    "sa.literal(0, column.type), or compute in Python",
+                )
 
 
 def _checked_function(function: "Function[Any]") -> "Function[Any]":
@@ -307,13 +335,18 @@ def _at_one_scale(
 
 def _check_cast(cast: "sa.Cast[Any]") -> None:
     source, target = cast.clause.type, cast.type
-    is_known = not isinstance(source, sa.types.NullType)  # NULL and SQL text have no type
-    if is_known and _scale_of(source) != _scale_of(target):
+    if _changes_scale(source, target):
         raise ColumnValueError(
             "exact decimals",
             f"on SQLite, a cast from {source!r} to {target!r} would not rescale the stored "
             f"integer: {_USE_SCALED_INTEGER}",
         )
+
+
+def _changes_scale(source: object, target: object) -> bool:
+    # NULL, SQL text and the columns of sa.table() have no type.
+    is_unknown = isinstance(source, sa.types.NullType) or isinstance(target, sa.types.NullType)
+    return not is_unknown and _scale_of(source) != _scale_of(target)
 
 
 def exact_type_of(kind: object) -> ExactDecimalType | None:

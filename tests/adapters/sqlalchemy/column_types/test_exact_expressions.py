@@ -4,7 +4,7 @@ from decimal import Decimal
 
 import pytest
 import sqlalchemy as sa
-from sqlalchemy import func
+from sqlalchemy import func, orm
 
 from pragmatic_ddd_sqlalchemy import ExactDecimalType, create_sqlite_engine
 from pragmatic_ddd_sqlalchemy.errors import ColumnValueError
@@ -112,6 +112,55 @@ def test_an_update_stores_a_constant_as_an_amount(connection):
     connection.execute(invoices.update().values(discount=func.coalesce(discount, 20)))
 
     assert connection.scalar(sa.select(discount)) == 20
+
+
+@pytest.mark.parametrize("statement", [invoices.update(), invoices.insert()])
+@pytest.mark.parametrize(
+    "values",
+    [
+        {"total": sa.case((sa.true(), 7), else_=8)},
+        {"total": sa.case((sa.true(), Decimal(7)), else_=Decimal(8))},
+        {"total": sa.literal(7)},
+        {price: sa.select(func.max(quantity)).scalar_subquery()},
+        {"rate": sa.select(func.max(total)).scalar_subquery()},
+        {"quantity": sa.select(func.max(total)).scalar_subquery()},
+    ],
+)
+def test_an_assignment_of_another_scale_is_rejected(connection, statement, values):
+    with pytest.raises(ColumnValueError, match="would be stored without rescaling"):
+        connection.execute(statement.values(values))
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        7,
+        sa.literal(7, AMOUNT),
+        sa.case((quantity > 0, sa.literal(7, AMOUNT)), else_=8),
+        total - Decimal("5.50"),
+        sa.type_coerce(points * 100, AMOUNT),
+    ],
+)
+def test_an_assignment_of_the_same_scale_is_stored(connection, value):
+    connection.execute(invoices.update().values(price=value, quantity=points))
+
+    assert connection.execute(sa.select(price, quantity)).one() == (7, 7)
+
+
+def test_a_mapped_attribute_is_not_assigned_another_scale(connection):
+    class Invoice:
+        pass
+
+    registry = orm.registry()
+    registry.map_imperatively(Invoice, invoices, primary_key=[quantity], properties={"due": total})
+
+    with orm.Session(connection) as session:
+        with pytest.raises(ColumnValueError, match="would be stored without rescaling"):
+            session.execute(sa.update(Invoice).values(due=Invoice.quantity))
+        session.get_one(Invoice, 3).due = Invoice.quantity
+        with pytest.raises(ColumnValueError, match="would be stored without rescaling"):
+            session.flush()
+    registry.dispose()
 
 
 def test_a_column_of_a_function_is_found_in_its_row(connection):
