@@ -64,7 +64,7 @@ def _converter(column: sa.ColumnElement[Any]) -> _Converter | None:
     """Return ``None`` for a column that stores text unchanged, or has the user's own type."""
     if described := column_id_class(column):
         return functools.partial(_as_typed_id, described)
-    kind = plain_type_of(column)
+    kind = plain_type_of(column.type)
     if isinstance(kind, sa.Integer):
         return functools.partial(_as_plain_id, int, int)
     if is_uuid_text(kind):

@@ -6,9 +6,8 @@ import sqlalchemy as sa
 from sqlalchemy.types import TypeEngine
 
 
-def plain_type_of(column: sa.ColumnElement[Any]) -> TypeEngine[Any]:
+def plain_type_of(kind: TypeEngine[Any]) -> TypeEngine[Any]:
     """Return a column's type, without the decorators that leave values unchanged."""
-    kind = column.type
     while isinstance(kind, sa.TypeDecorator) and not _converts_values(kind):
         kind = kind.impl_instance
     return kind

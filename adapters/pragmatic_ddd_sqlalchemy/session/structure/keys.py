@@ -116,7 +116,7 @@ def key_value(
         return str(value) if is_uuid_text(column.type) else value
     if described := column_id_class(column):
         return _typed_key(described, value)
-    kind = plain_type_of(column)
+    kind = plain_type_of(column.type)
     value_class: type = type(value)
     given = id_class(value_class)
     if given and given.field and type(kind).__module__.startswith("sqlalchemy."):

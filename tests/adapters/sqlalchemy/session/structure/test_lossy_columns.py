@@ -13,7 +13,8 @@ from sqlalchemy.dialects import mysql
 
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_app import AggregateRoot, Application, UtcInstantType, Versioned
-from tests.support.durable.service import on_every_database
+from tests.support.durable.service import on_every_database, on_postgresql
+from tests.support.script import run_program
 
 SHANGHAI = zoneinfo.ZoneInfo("Asia/Shanghai")
 LONDON = zoneinfo.ZoneInfo("Europe/London")
@@ -125,6 +126,44 @@ def test_one_instant_in_two_zones_is_stored_alike_or_rejected(base, new_engine):
             store(app, review(id=2, at=LOCAL))
 
     assert len(set(stored_times(app))) == 1
+
+
+def in_zone(zone):
+    return {"connect_args": {"options": f"-c timezone={zone.key}"}}
+
+
+@on_postgresql
+@pytest.mark.parametrize("zone", [SHANGHAI, LONDON])
+def test_a_utc_time_that_the_connection_would_shift_is_rejected(base, new_engine, zone):
+    review = review_with(base, sa.Column(sa.DateTime))
+    app = service(base, new_engine(**in_zone(zone)))
+    store(app, review(id=1, at=WINTER))
+
+    for _ in range(2):
+        with pytest.raises(ValueError, match="connection's time zone is not UTC"):
+            store(app, review(id=2, at=WINTER.replace(tzinfo=dt.UTC)))
+
+    assert stored_times(app) == [WINTER]
+
+
+@on_postgresql
+def test_a_column_that_has_a_zone_only_in_the_database_takes_a_utc_time(base, new_engine):
+    review = review_with(base, sa.Column(sa.DateTime))
+    app = service(base, new_engine(**in_zone(SHANGHAI)))
+    with app.engine.begin() as connection:
+        connection.exec_driver_sql("ALTER TABLE lossy_reviews ALTER at TYPE timestamptz")
+    store(app, review(id=1, at=WINTER.replace(tzinfo=dt.UTC)))
+
+    assert stored_times(app) == [WINTER.replace(tzinfo=dt.UTC)]
+
+
+@pytest.mark.extended
+def test_a_script_without_an_application_is_checked_too():
+    program = "tests.adapters.sqlalchemy.session.structure.programs.scripts:store_local_times"
+
+    result = run_program(program)
+
+    assert result.returncode == 0, result.stderr
 
 
 @pytest.mark.parametrize("option", ["default", "onupdate"])
