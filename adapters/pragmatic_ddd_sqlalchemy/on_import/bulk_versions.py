@@ -11,12 +11,16 @@ the change. Two mechanisms do this, with or without an application:
 import weakref
 from collections.abc import Iterable, Mapping
 from contextvars import ContextVar
-from typing import Any
+from typing import Any, cast
 
 import sqlalchemy as sa
+from sqlalchemy.ext.compiler import compiles
 from sqlalchemy.orm import Mapper, RelationshipProperty, Session
+from sqlalchemy.sql import visitors
+from sqlalchemy.sql.compiler import SQLCompiler
 
 from pragmatic_ddd.domain import AggregateRoot
+from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.instrumentation.bulk_statements import (
     SKIP_INVARIANTS,
     BulkStatement,
@@ -24,8 +28,6 @@ from pragmatic_ddd_sqlalchemy.instrumentation.bulk_statements import (
 )
 from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
 
-_HAS_OUR_ONUPDATE = "pragmatic_ddd.onupdate"  # a key in Column.info
-_HAS_POST_UPDATE = "pragmatic_ddd.post_update"  # a key in Table.info
 _SYNCHRONIZE = "synchronize_session"
 # The attribute with an upsert's assignments, for each kind of clause.
 _UPSERT_VALUES = {
@@ -35,6 +37,30 @@ _UPSERT_VALUES = {
 
 # A bound parameter's function receives no connection by which to find the session.
 _last_flushed: ContextVar[weakref.ref[Session] | None] = ContextVar("last_flushed", default=None)
+_tables_with_post_update: weakref.WeakSet[sa.Table] = weakref.WeakSet()
+
+
+class _NextVersion(sa.ColumnElement[int]):
+    """The ``onupdate`` of a version column, which the copies of its table share."""
+
+    inherit_cache = True
+
+    def __init__(self, column: sa.Column[Any]) -> None:
+        self.column = column
+        self.step = sa.bindparam("version_step", callable_=_step, type_=sa.Integer, unique=True)
+
+
+@compiles(_NextVersion)
+def _compile_next_version(element: _NextVersion, compiler: SQLCompiler, **options: Any) -> str:  # noqa: ANN401  # passed on
+    """Read the version from the table that is updated, which may come from ``to_metadata``."""
+    table = cast("sa.Update", compiler.current_executable).table
+    own_columns = (column for column in table.columns if _onupdate_of(column) is element)
+    version = next(own_columns, element.column)  # MySQL can also update a second table
+    return f"{compiler.process(version, **options)} + {compiler.process(element.step, **options)}"
+
+
+def _onupdate_of(column: object) -> object:
+    return getattr(getattr(column, "onupdate", None), "arg", None)
 
 
 def _counter_of(mapper: Mapper[Any]) -> sa.Column[Any] | None:
@@ -51,11 +77,9 @@ def _counter_of(mapper: Mapper[Any]) -> sa.Column[Any] | None:
 
 def _add_onupdate(mapper: Mapper[Any], _cls: type) -> None:
     column = _counter_of(mapper)
-    if column is None or column.onupdate is not None or _HAS_POST_UPDATE in column.table.info:
+    if column is None or column.onupdate is not None or column.table in _tables_with_post_update:
         return
-    step = sa.bindparam("version_step", callable_=_step, type_=sa.Integer, unique=True)
-    column.onupdate = sa.ColumnDefault(column + step, for_update=True)
-    column.info[_HAS_OUR_ONUPDATE] = True
+    column.onupdate = sa.ColumnDefault(_NextVersion(column), for_update=True)
 
 
 def _note_flush(session: Session, _context: object, _instances: object) -> None:
@@ -82,9 +106,9 @@ def _exempt_post_updates(mapper: Mapper[Any], _cls: type) -> None:
     }
     for table in tables:
         if isinstance(table, sa.Table):
-            table.info[_HAS_POST_UPDATE] = True
+            _tables_with_post_update.add(table)
             for column in table.columns:
-                if column.info.pop(_HAS_OUR_ONUPDATE, False):
+                if isinstance(_onupdate_of(column), _NextVersion):
                     column.onupdate = None
 
 
@@ -125,11 +149,19 @@ def _advance_in_base_table(
     if len(own_columns) != len(keys):  # the subclass maps its key under other names
         own_columns = list(mapper.local_table.primary_key)
     matching = sa.select(*own_columns)
-    if bulk.statement.whereclause is not None:
-        matching = matching.where(bulk.statement.whereclause)
+    if (condition := bulk.statement.whereclause) is not None:
+        _check_ignores_version(mapper, condition, column)
+        matching = matching.where(condition)
     # With DISTINCT, MySQL accepts a condition that reads the updated table.
     rows = matching.distinct().params(parameters).subquery()
-    version = getattr(owner.class_, owner.get_property_by_column(column).key)
+    # The condition may read a column that has an onupdate, so those must keep their values.
+    values: dict[object, object] = {
+        prop.class_attribute: prop.class_attribute
+        for prop in owner.column_attrs
+        if _onupdate_of(prop.columns[0]) is not None
+    }
+    version = owner.get_property_by_column(column).class_attribute
+    values[version] = version + 1
     statement = sa.update(owner).where(sa.tuple_(*owner.primary_key).in_(sa.select(rows)))
     is_synchronized = bulk.option(_SYNCHRONIZE, "auto") and _has_loaded_roots(bulk)
     options = {
@@ -139,7 +171,19 @@ def _advance_in_base_table(
     }
     if (schemas := bulk.option("schema_translate_map")) is not None:
         options["schema_translate_map"] = schemas
-    bulk.session.execute(statement.values({version: version + 1}), execution_options=options)
+    bulk.session.execute(statement.values(values), execution_options=options)
+
+
+def _check_ignores_version(
+    mapper: Mapper[Any], condition: sa.ColumnElement[bool], version: sa.Column[Any]
+) -> None:
+    for part in visitors.iterate(condition):
+        if isinstance(part, sa.ColumnClause) and part.shares_lineage(version):
+            raise UnitOfWorkError(
+                f"an UPDATE of {mapper.class_.__name__} cannot have the version in its WHERE "
+                "clause, because the version is in another table and is advanced first: load the "
+                "aggregates and change them, or execute an UPDATE on each Table"
+            )
 
 
 def _advance_in_upsert(bulk: BulkStatement) -> None:
@@ -168,9 +212,7 @@ def _includes(column: sa.Column[Any], targets: Iterable[object]) -> bool:
 
 
 def _has_loaded_roots(bulk: BulkStatement) -> bool:
-    session = bulk.session
-    instances = (*session.identity_map.values(), *session.new)
-    return any(isinstance(instance, bulk.mapper.class_) for instance in instances)
+    return any(isinstance(instance, bulk.mapper.class_) for instance in bulk.session)
 
 
 add_listener(Session, "before_flush", _note_flush, insert=True)

@@ -28,6 +28,7 @@ class Product(Base, Versioned, AggregateRoot, name="bulk.product"):
     kind = orm.mapped_column(sa.String(10))
     stock = orm.mapped_column(sa.Integer)
     price = orm.mapped_column(sa.Integer)
+    is_edited = orm.mapped_column(sa.Boolean, default=False, onupdate=True)
 
 
 class Book(Product):
@@ -47,6 +48,9 @@ class Shelf(Base, AggregateRoot, name="bulk.shelf"):
     stock = orm.mapped_column(sa.Integer)
     version = orm.mapped_column("revision", sa.Integer, nullable=False)
     __mapper_args__ = {"version_id_col": version}  # noqa: RUF012  # as above
+
+
+old_shelves = Shelf.__table__.to_metadata(Base.metadata, name="old_shelves")
 
 
 class Crate(AggregateRoot, name="bulk.crate"):
@@ -170,6 +174,15 @@ def test_an_update_advances_the_version_once(session, kind, update):
     assert (root.stock, root.version) == (110, 2)
 
 
+def test_an_update_of_a_copy_of_the_table_advances_its_own_rows(session):
+    session.execute(old_shelves.insert().values(id=1, revision=5))
+
+    session.execute(old_shelves.update().values(stock=0))
+
+    assert session.scalar(sa.select(old_shelves.c.revision)) == 6
+    assert versions(session, Shelf) == [1]
+
+
 def test_a_flush_still_advances_the_version_once(session):
     session.get(Product, 1).stock = 9
     session.get(Book, 2).pages = 9
@@ -214,6 +227,25 @@ def test_an_update_of_a_subclass_advances_only_its_rows(session):
 
     session.query(Book).update({"pages": 5})
     assert versions(session, Product) == [1, 3, 2, 2]
+
+
+def test_an_update_of_a_subclass_finds_its_rows_by_a_column_with_onupdate(session):
+    book = session.get(Book, 2)
+    unedited = sa.select(Product.id).where(~Product.is_edited)
+
+    session.execute(sa.update(Book).where(Book.id.in_(unedited)).values(pages=1))
+
+    assert (book.pages, book.version, book.is_edited) == (1, 2, False)
+    assert session.scalars(sa.select(Book.pages)).all() == [1, 1]
+
+
+def test_an_update_of_a_subclass_cannot_find_its_rows_by_their_version(session):
+    unchanged = sa.select(Product.id).filter_by(version=1)
+
+    with pytest.raises(UnitOfWorkError, match="cannot have the version in its WHERE clause"):
+        session.execute(sa.update(Book).where(Book.id.in_(unchanged)).values(pages=1))
+
+    assert versions(session, Product) == [1, 1, 1, 1]
 
 
 def test_an_upsert_advances_the_version_unless_it_sets_it(session):
