@@ -48,6 +48,7 @@ from pragmatic_ddd_sqlalchemy.session.tracking.aggregates import has_hook
 
 AnyMapper = Mapper[Any]
 Key = tuple[Any, ...]
+Roots = dict[Identity, State | None]  # each with its state, if it is loaded
 
 
 def note_unchecked_roots(stack: FrameStack, found: ChangedRoots) -> ChangedRoots:
@@ -55,7 +56,7 @@ def note_unchecked_roots(stack: FrameStack, found: ChangedRoots) -> ChangedRoots
     session = found.session
     checked = ChangedRoots(session)
     unchecked = stack.top.parts[UncheckedRoots]
-    added: dict[Identity, State | None] = {}
+    added: Roots = {}
     for state, root in found.roots.items():
         needs_check = has_invariants(root) or state in stack.parts[ExpectedVersions]
         if state.key is not None and not needs_check and _is_counted(state.mapper, state.key):
@@ -72,11 +73,7 @@ def note_unchecked_roots(stack: FrameStack, found: ChangedRoots) -> ChangedRoots
             added[identity] = None
         else:
             unchecked.parents_to_load[identity] = None
-    unwritten = {
-        identity: state
-        for identity, state in added.items()
-        if not _is_written(stack, identity, state)
-    }
+    unwritten = _unwritten(stack, added)
     _lock_before_children(session, stack, unwritten)
     unchecked.add(unwritten)
     return checked
@@ -103,11 +100,14 @@ def advance_unchecked_roots(session: Session, stack: FrameStack) -> None:
     if UncheckedRoots not in stack.top.parts:
         return
     unchecked = stack.top.parts[UncheckedRoots]
-    roots = {
-        identity: state
-        for identity, state in _with_stored_keys(session, unchecked.roots).items()
-        if not _is_written(stack, identity, state)
+    recorded = {
+        identity: state or _state_in(session, identity)
+        for identity, state in unchecked.roots.items()
     }
+    roots = _unwritten(stack, recorded)
+    # An UPDATE locks its rows in any order, so two that share several roots could deadlock.
+    if len(roots) > 1 or _may_be_loaded_under_another_key(session, roots):
+        roots = _unwritten(stack, _lock_and_find(session, roots))
     for mapper, keys in _batches(roots):
         statement = sa.update(_version_column(mapper).table).where(_has_key(mapper, keys))
         _connection(session, mapper).execute(statement.values(_next_version(mapper)))
@@ -155,6 +155,14 @@ def _can_stay_unloaded(identity: Identity) -> bool:
     return hooks == {AggregateRoot.trigger_data_sync_hook} and _is_counted(mapper, identity)
 
 
+def _unwritten(stack: FrameStack, roots: Roots) -> Roots:
+    return {
+        identity: state
+        for identity, state in roots.items()
+        if not _is_written(stack, identity, state)
+    }
+
+
 def _is_written(stack: FrameStack, identity: Identity, state: State | None) -> bool:
     """Return whether a checked write has advanced a root, or will do so."""
     return any(
@@ -165,9 +173,7 @@ def _is_written(stack: FrameStack, identity: Identity, state: State | None) -> b
     )
 
 
-def _lock_before_children(
-    session: Session, stack: FrameStack, roots: dict[Identity, State | None]
-) -> None:
+def _lock_before_children(session: Session, stack: FrameStack, roots: Roots) -> None:
     """Lock the roots where inserting a child takes a shared lock on its parent.
 
     Two transactions with that lock would deadlock at their UPDATE.
@@ -196,17 +202,16 @@ def _is_about_to_be_updated(state: State) -> bool:
     )
 
 
-def _with_stored_keys(
-    session: Session, roots: dict[Identity, State | None]
-) -> dict[Identity, State | None]:
-    """Find the loaded roots, even if a child has spelled the key differently, as "7" for 7."""
-    found = {identity: state or _state_in(session, identity) for identity, state in roots.items()}
-    unloaded = [identity for identity, state in found.items() if state is None]
-    loaded_kinds = {identity[0] for identity in session.identity_map.keys()} if unloaded else ()  # noqa: SIM118  # it is not a dict
-    doubtful = [identity for identity in unloaded if identity[0] in loaded_kinds]
-    for identity in doubtful:
-        del found[identity]
-    for mapper, keys in _batches(doubtful):
+def _may_be_loaded_under_another_key(session: Session, roots: Roots) -> bool:
+    """A child can spell its root's key differently, as "7" for 7."""
+    kinds = tuple(identity[0] for identity, state in roots.items() if state is None)
+    return bool(kinds) and any(isinstance(instance, kinds) for instance in session)
+
+
+def _lock_and_find(session: Session, roots: Roots) -> Roots:
+    """Lock the roots, and return them under their stored keys."""
+    found = {identity: state for identity, state in roots.items() if state is not None}
+    for mapper, keys in _batches(roots):
         for key in _lock(_connection(session, mapper), mapper, keys):
             identity = mapper.identity_key_from_primary_key(tuple(key))
             found.setdefault(identity, _state_in(session, identity))
@@ -234,7 +239,8 @@ def _next_version(mapper: AnyMapper) -> dict[sa.Column[Any], sa.ColumnElement[An
 def _lock(connection: sa.Connection, mapper: AnyMapper, keys: list[Key]) -> Sequence[sa.Row[Any]]:
     """Take the lock that an UPDATE would, and return the keys as they are stored."""
     query = sa.select(*mapper.primary_key).where(_has_key(mapper, keys))
-    return connection.execute(query.with_for_update(key_share=True)).all()
+    query = query.order_by(*mapper.primary_key).with_for_update(key_share=True)
+    return connection.execute(query).all()
 
 
 def _batches(identities: Iterable[Identity]) -> Iterator[tuple[AnyMapper, list[Key]]]:

@@ -4,6 +4,7 @@ import asyncio
 import gc
 import itertools
 import threading
+import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 
@@ -227,6 +228,40 @@ def test_concurrent_additions_neither_conflict_nor_deadlock(any_theatre, loads_r
         list(threads.map(book_five, [100, 200, 300]))
 
     assert any_theatre.versions() == [16, 1]
+
+
+@pytest.mark.parametrize(
+    "any_shop", [pytest.param("postgresql", marks=pytest.mark.service("postgresql"))], indirect=True
+)
+def test_several_roots_are_locked_in_the_order_of_their_keys(any_theatre):
+    def book_both():
+        with sessions.begin() as session:
+            for setting in ("enable_indexscan", "enable_bitmapscan"):
+                session.execute(sa.text(f"SET LOCAL {setting} = off"))
+            session.add_all([Seat(id=2, show_id=1), Seat(id=3, show_id=2)])
+
+    def wait_until_it_is_blocked(connection):
+        is_waiting = sa.text(
+            "SELECT count(*) FROM pg_locks "
+            "WHERE NOT granted AND pg_backend_pid() = ANY(pg_blocking_pids(pid))"
+        )
+        deadline = time.monotonic() + 30
+        while not connection.scalar(is_waiting):
+            assert time.monotonic() < deadline
+            time.sleep(0.01)
+
+    sessions = any_theatre.shop.sessions
+    with sessions.begin() as session:
+        edit(session.get(Show, 1))  # a scan now finds its row last
+    with ThreadPoolExecutor(1) as threads, sessions() as rival:
+        rival.get(Show, 1, with_for_update={"key_share": True})
+        booking = threads.submit(book_both)
+        wait_until_it_is_blocked(rival)
+        rival.get(Show, 2, with_for_update={"key_share": True, "nowait": True})
+        rival.commit()
+        booking.result()
+
+    assert any_theatre.versions() == [3, 2]
 
 
 @pytest.mark.parametrize(
