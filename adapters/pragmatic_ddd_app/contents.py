@@ -36,13 +36,17 @@ def fields_of(cls: type) -> "Sequence[dataclasses.Field[object] | attrs.Attribut
 
 
 def held_by(function: object) -> list[object]:
-    """Return the arguments of a partial and the variables of a closure, except scalars."""
+    """Return the arguments of a partial, and a function's closure and defaults, except scalars."""
     held: list[object] = []
     while isinstance(function, functools.partial):
         held += function.args
         held += function.keywords.values()
         function = function.func
     if isinstance(function, types.FunctionType):
+        held += function.__defaults__ or ()
+        held += (function.__kwdefaults__ or {}).values()
+        if hasattr(function, "__wrapped__"):  # by a decorator
+            held += held_by(function.__wrapped__)
         for cell in function.__closure__ or ():
             with contextlib.suppress(ValueError):  # the variable is not assigned yet
                 held.append(cell.cell_contents)

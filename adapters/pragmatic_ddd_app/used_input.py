@@ -20,18 +20,22 @@ _Reader: TypeAlias = Callable[[Any], list[object]]
 # A closure can hold a whole cache, whose size must not slow each command down.
 _MAX_HELD_OBJECTS = 100
 
+# In a closure's dict, these may be a counter, a flag or a placeholder for a result.
+_REPLACEABLE = (int, bool, type(None))
+
 _FILE_ATTRIBUTES = ("file", "stream")  # in which the uploads of web frameworks keep their file
 
 
 class InputSnapshot:
     """The state of a command's or a handler's input before its first attempt.
 
-    Any change of the values counts. The function may also hold services, caches and lists for its
-    results, so a collection that it holds counts only if it has become shorter.
+    Any change of the values counts. The function may also hold services, caches, counters and lists
+    for its results, so what it holds may grow. It counts if a collection has become shorter, or if
+    an entry of a dict or a pydantic model is removed or replaced.
 
     Args:
         values: The command's values, or the handler's events.
-        held: The arguments of a partial, and the variables of a closure.
+        held: The arguments of a partial, the variables of a closure, and default arguments.
     """
 
     def __init__(self, values: Sequence[object], held: Sequence[object] = ()) -> None:
@@ -68,12 +72,28 @@ class InputSnapshot:
             read = _reader_of(cls)
             if read in (_file_position, _iterator_position):
                 self._states.append((value, read, read(value)))
-            elif issubclass(type(value), COLLECTIONS):
+            elif issubclass(cls, COLLECTIONS):
                 self._lengths.append((value, len(value)))
-                members = dict.values(value) if isinstance(value, dict) else value
+                members = dict.values(value) if read is _keys_and_values else value
                 found += without_scalars(list(itertools.islice(members, capacity)))
             elif read is not None:
                 found += without_scalars(read(value))[:capacity]
+            if read in (_keys_and_values, _pydantic_fields):
+                read_entries = _first_entries_reader(value)
+                self._states.append((value, read_entries, read_entries(value)))
+
+
+def _first_entries_reader(holder: object) -> _Reader:
+    """Return a reader for the first entries that a dict or a pydantic model has now."""
+    entries = holder if isinstance(holder, dict) else vars(holder)
+    first = list(itertools.islice(dict.items(entries), _MAX_HELD_OBJECTS))
+    fixed = [key for key, value in first if type(value) not in _REPLACEABLE]
+
+    def read(_holder: object) -> list[object]:
+        are_present = [dict.__contains__(entries, key) for key, _ in first]
+        return [*are_present, *(dict.get(entries, key) for key in fixed)]
+
+    return read
 
 
 def _is_unchanged(value: object, read: _Reader, before: list[object]) -> bool:
@@ -107,6 +127,8 @@ def _field_reader(cls: type) -> _Reader | None:
     names = [field.name for field in fields_of(cls) if field.init and field.name[0] != "_"]
     if names:
         return lambda value: [getattr(value, name, None) for name in names]
+    if hasattr(cls, "multi_items"):  # Starlette's form, with its uploads
+        return lambda form: [value for _, value in form.multi_items()]
     # Any other object may be a service, and is not searched.
     return _wrapped_files if hasattr(cls, "close") else None
 

@@ -6,13 +6,13 @@ import io
 import itertools
 import os
 import tempfile
-from functools import partial
+from functools import partial, wraps
 from unittest import mock
 
 import attrs
 import pydantic
 import pytest
-from starlette.datastructures import UploadFile
+from starlette.datastructures import FormData, UploadFile
 from werkzeug.datastructures import FileStorage, MultiDict
 
 from pragmatic_ddd import IUnitOfWork
@@ -93,6 +93,10 @@ def assert_not_retried(bank, execute):
         (lambda: io.TextIOWrapper(io.BytesIO(b"1\n2\n")), next),
         (lambda: UploadFile(io.BytesIO(b"1")), lambda upload: upload.file.read()),
         (lambda: FileStorage(io.BytesIO(b"1")), lambda upload: upload.read()),
+        (
+            lambda: FormData([("scan", UploadFile(io.BytesIO(b"1"))), ("scan", "none")]),
+            lambda form: form.getlist("scan")[0].file.read(),
+        ),
     ],
 )
 def test_a_command_that_has_used_up_its_value_is_not_retried(bank, make_value, use):
@@ -203,9 +207,45 @@ def closure_with(command, value):
     return call_with_value
 
 
+def default_with(command, value):
+    def call_with_value(work: IUnitOfWork, value=value):
+        command(value, work)
+
+    return call_with_value
+
+
+def keyword_default_with(command, value):
+    def call_with_value(work: IUnitOfWork, *, value=value):
+        command(value, work)
+
+    return call_with_value
+
+
+def decorated_with(command, value):
+    function = closure_with(command, value)
+
+    @wraps(function)
+    def traced(*arguments, **keywords):
+        return function(*arguments, **keywords)
+
+    return traced
+
+
+def hash_password(fields):
+    fields["password"] = f"hash of {fields['password']}"
+
+
 @sync_only
 @pytest.mark.parametrize(
-    "bind", [closure_with, partial, lambda *parts: partial(closure_with(*parts))]
+    "bind",
+    [
+        closure_with,
+        partial,
+        lambda *parts: partial(closure_with(*parts)),
+        default_with,
+        keyword_default_with,
+        decorated_with,
+    ],
 )
 @pytest.mark.parametrize(
     ("make_value", "use"),
@@ -215,6 +255,10 @@ def closure_with(command, value):
         (lambda: iter([1]), list),
         (lambda: {"tags": ["tea"]}, lambda fields: fields.pop("tags", [])),
         (lambda: DataclassRequest([1, 2]), lambda request: request.content.pop()),
+        (lambda: {"old": 1}, lambda fields: fields.update(new=fields.pop("old", 0))),
+        (lambda: {"password": "secret"}, hash_password),
+        (lambda: [{"password": "secret"}], lambda rows: hash_password(rows[0])),
+        (lambda: PydanticRequest(content="a"), lambda body: setattr(body, "content", "b")),
     ],
 )
 def test_input_that_the_function_holds_is_found(bank, bind, make_value, use):
@@ -226,18 +270,20 @@ def test_input_that_the_function_holds_is_found(bank, bind, make_value, use):
 @sync_only
 def test_a_closure_may_count_its_attempts_and_fill_a_cache(bank):
     calls = []
-    cache = {"attempts": 0}
+    cache = {"attempts": 0, "result": None, "name": "deposit"}
 
     def count(_value, work: IUnitOfWork):
         calls.append(1)
         cache["attempts"] += 1
+        cache.update(result="done", rate="1.5")
         if len(calls) == 1:
             raise ConcurrencyError("of another transaction")
         return lambda: result  # assigned only after the command
 
     result = bank.app.execute(count, None)
 
-    assert (calls, cache) == ([1, 1], {"attempts": 2})
+    assert calls == [1, 1]
+    assert cache == {"attempts": 2, "result": "done", "name": "deposit", "rate": "1.5"}
 
 
 @sync_only
