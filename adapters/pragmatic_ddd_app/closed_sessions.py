@@ -14,7 +14,7 @@ import attrs
 from sqlalchemy.orm import Session
 
 from pragmatic_ddd.errors import UnitOfWorkError
-from pragmatic_ddd_app.uncommitted_writes import SentWrites, has_unsent_writes
+from pragmatic_ddd_app.uncommitted_writes import UncommittedWrites
 from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener, remove_listener
 from pragmatic_ddd_sqlalchemy.instrumentation.methods import override_methods
 from pragmatic_ddd_sqlalchemy.session.lost_events import watcher
@@ -41,7 +41,7 @@ def rejecting_lost_writes(find_session: Callable[[], Session | None]) -> Iterato
 class _Scope:
     _find_session: Callable[[], Session | None]
     _cleanup: contextlib.ExitStack
-    _writes: dict[Session, SentWrites] = attrs.Factory(dict)
+    _writes: dict[Session, UncommittedWrites] = attrs.Factory(dict)
     _has_lost_writes: bool = False
     _is_closed: bool = False  # a task that the handler has started may outlive it
 
@@ -53,13 +53,13 @@ class _Scope:
             self._cleanup.callback(override_methods(session, {"close": close}))
             add_listener(session, "before_commit", self.check)
             self._cleanup.callback(remove_listener, session, "before_commit", self.check)
-        self._writes[session] = SentWrites()
+        self._writes[session] = UncommittedWrites()
 
     def note_end(self, session: Session) -> None:
         if (writes := self._writes.get(session)) is not None:
             writes.close()
 
-    def writes_of(self, session: Session) -> SentWrites | None:
+    def writes_of(self, session: Session) -> UncommittedWrites | None:
         return self._writes.get(session)
 
     def check(self, *_: object) -> None:
@@ -79,8 +79,7 @@ class _Scope:
     def _close_session(self, session: Session, close: Callable[[], None]) -> None:
         # Closing is a usual way to roll back after an error.
         if sys.exception() is None and session.is_active:
-            has_writes = has_unsent_writes(session) or self._writes[session].need_commit(session)
-            self._has_lost_writes |= has_writes
+            self._has_lost_writes |= self._writes[session].need_commit(session)
         close()
 
 
@@ -88,7 +87,7 @@ class _Scope:
 def listen_for_closed_sessions() -> None:
     """Watch all sessions, because the scope creates a new one after ``remove()``."""
     watcher.on_begin(_current_scope, _Scope.note_begin)
-    watcher.on_connect(_watched_writes, SentWrites.watch)
+    watcher.on_connect(_watched_writes, UncommittedWrites.watch)
     watcher.on_end(_current_scope, _Scope.note_end)
 
 
@@ -96,6 +95,6 @@ def _current_scope(_session: Session) -> _Scope | None:
     return _current.get()
 
 
-def _watched_writes(session: Session) -> SentWrites | None:
+def _watched_writes(session: Session) -> UncommittedWrites | None:
     scope = _current.get()
     return None if scope is None else scope.writes_of(session)

@@ -15,6 +15,7 @@ from pragmatic_ddd_sqlalchemy.instrumentation.listeners import (
     add_listener,
     remove_listener,
 )
+from pragmatic_ddd_sqlalchemy.instrumentation.methods import override_methods
 from pragmatic_ddd_sqlalchemy.primitives.sql import COMMENTS
 from pragmatic_ddd_sqlalchemy.primitives.sql_text import is_writing
 from pragmatic_ddd_sqlalchemy.session.structure.composites import is_modified
@@ -25,8 +26,8 @@ _CALLS_PROCEDURE = re.compile(rf"{COMMENTS}CALL\b", re.IGNORECASE | re.DOTALL)
 
 
 @attrs.define(eq=False)
-class SentWrites:
-    """Watches the statements of one transaction of a session, until ``close``.
+class UncommittedWrites:
+    """Watches the writes of one transaction of a session, until ``close``.
 
     Attributes:
         is_async: Whether the transaction has a connection of an async driver.
@@ -35,6 +36,8 @@ class SentWrites:
     is_async: bool = False
     _written: set[sa.Connection] = attrs.field(factory=set, init=False)
     _listeners: contextlib.ExitStack = attrs.field(factory=contextlib.ExitStack, init=False)
+    # The unflushed objects of the transaction's owner, if it had unsent writes before the watch.
+    _exempt: dict[int, object] | None = attrs.field(default=None, init=False)
 
     def watch(self, connection: sa.Connection) -> None:
         """Start watching a connection of the transaction."""
@@ -69,9 +72,27 @@ class SentWrites:
             add_listener(connection, name, listener)
             self._listeners.callback(remove_listener, connection, name, listener)
 
+    def exempt_unsent(self, session: Session) -> None:
+        """Do not count the writes that the session has not sent yet, even if it flushes them."""
+        if not has_unsent_writes(session):
+            return
+        self._exempt = _unflushed_objects(session)
+        flush = session.flush
+
+        def flush_uncounted(*arguments: Any, **options: Any) -> None:  # noqa: ANN401  # passed on
+            if self._has_own_unsent(session):
+                flush(*arguments, **options)
+                return
+            written = set(self._written)
+            flush(*arguments, **options)
+            self._written = written
+            self._exempt = _unflushed_objects(session)
+
+        self._listeners.callback(override_methods(session, {"flush": flush_uncounted}))
+
     def need_commit(self, session: Session) -> bool:
-        """Return whether it has sent a write that only the session's commit would store."""
-        return any(
+        """Return whether it has a write, sent or not, that only the session's commit can store."""
+        return self._has_own_unsent(session) or any(
             not _is_borrowed(session, connection)
             and (connection.invalidated or not is_autocommit(connection))
             for connection in self._written
@@ -82,6 +103,11 @@ class SentWrites:
         """Stop watching."""
         self._listeners.close()
 
+    def _has_own_unsent(self, session: Session) -> bool:
+        if self._exempt is None:
+            return has_unsent_writes(session)
+        return not _unflushed_objects(session).keys() <= self._exempt.keys()
+
 
 def has_unsent_writes(session: Session) -> bool:
     """Return whether a session has changes that it has not flushed, or events or jobs."""
@@ -91,7 +117,7 @@ def has_unsent_writes(session: Session) -> bool:
     return bool(session.new or session.deleted or any(map(is_modified, session.dirty)))
 
 
-def unflushed_objects(session: Session) -> dict[int, object]:
+def _unflushed_objects(session: Session) -> dict[int, object]:
     """Return the objects that a flush would write, by their ``id()``."""
     changed = (*session.new, *session.deleted, *filter(is_modified, session.dirty))
     return {id(instance): instance for instance in changed}

@@ -67,6 +67,7 @@ OverriddenMethod = Literal[
     "connection",
     "get_bind",
     "get",
+    "flush",  # other listeners could add objects before a session's own ``before_flush`` runs
     # Listeners for these would slow every command down.
     "delete",
     "execute",

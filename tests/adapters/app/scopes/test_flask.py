@@ -287,3 +287,31 @@ def test_a_command_is_not_blamed_for_the_changes_of_its_request(shop, is_flushed
         assert shop.note_class.query.count() == (not writes)
 
     assert not caplog.text
+
+
+@pytest.mark.parametrize("request_has", ["a change", "a job"])
+@pytest.mark.parametrize("step", ["reads", "flushes", "runs SQL", "reads, then flushes"])
+def test_the_work_of_a_request_does_not_hide_a_commands_sent_writes(shop, request_has, step):
+    web = shop.create_app("first")
+    session = shop.db.session
+
+    def use_notes(_: None):
+        if "reads" in step:
+            shop.note_class.query.count()
+        if "flushes" in step:
+            session.add(shop.note_class())
+            session.flush()
+        if step == "runs SQL":
+            session.execute(sa.insert(shop.note_class))
+
+    with web.test_request_context():
+        if request_has == "a change":
+            session.add(shop.note_class())
+        else:
+            enqueue(session, SendMail())
+        with rejected_if(step != "reads", "in place of db.session"):
+            app_of(web).execute(use_notes, None)
+        with rejected_if(step != "reads", "call rollback"):
+            session.commit()
+        session.rollback()
+        assert shop.note_class.query.count() == (step == "reads" and request_has == "a change")
