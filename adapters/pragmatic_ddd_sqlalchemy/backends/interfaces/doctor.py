@@ -8,7 +8,7 @@ from typing import NamedTuple, Protocol
 
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.diagnosis import Problem, warning
+from pragmatic_ddd.application.diagnosis import Problem
 
 LONG_TRANSACTION = dt.timedelta(minutes=5)
 LARGE_TABLE_ROWS = 100_000  # from this size, doctor suggests optional indexes and settings
@@ -114,15 +114,6 @@ def read_only_server(setting: str) -> Problem:
     # Turning the setting off on a replica would let it diverge from its primary.
     fix = f"use the primary; if this is the primary, ask its administrator why {setting} is on"
     return Problem("the database is read-only", fix)
-
-
-def slow_isolation_level(level: str) -> Problem:
-    """Return the warning for a level other than READ COMMITTED."""
-    return warning(
-        f"transactions use {level} instead of READ COMMITTED, which can delay each event by a "
-        "separate claim",
-        'use create_engine(url, isolation_level="READ COMMITTED")',
-    )
 
 
 def quoted(name: str, connection: sa.Connection) -> str:

@@ -11,7 +11,6 @@ from pragmatic_ddd_sqlalchemy.backends.interfaces.doctor import (
     OpenTransaction,
     quoted,
     read_only_server,
-    slow_isolation_level,
 )
 from pragmatic_ddd_sqlalchemy.backends.postgresql.autovacuum import missing_settings
 from pragmatic_ddd_sqlalchemy.primitives.outbox_indexes import EVERY_ROW
@@ -103,4 +102,8 @@ class PostgreSqlChecks(IDatabaseChecks):
 
     def isolation_problems(self, connection: sa.Connection) -> Iterator[Problem]:
         if (level := connection.get_isolation_level()) != "READ COMMITTED":
-            yield slow_isolation_level(level)
+            yield warning(
+                f"transactions use {level} instead of READ COMMITTED, which can delay each event "
+                "by a separate claim",
+                'use create_engine(url, isolation_level="READ COMMITTED")',
+            )
