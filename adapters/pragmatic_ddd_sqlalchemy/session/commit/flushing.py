@@ -68,7 +68,7 @@ def flush_until_stable(
         built = [tracked.build() for _, tracked in with_events]
         # A second flush picks up changes that listeners made during the first.
         is_stable = not (has_moved or any(built) or changes.to_write)
-        is_flushed = is_stable and (rounds or not (stack.unwritten or session.dirty))
+        is_flushed = is_stable and (rounds or not (stack.unwritten or _has_changes(session)))
         if is_flushed and (not changes.to_check or prepare_check(session, stack, resynced)):
             # The UPDATE of a subclass may have locked only the row in its own table.
             if subclassed := [state for state, _ in with_events if state.mapper.inherits]:
@@ -79,6 +79,10 @@ def flush_until_stable(
         "deferred events or flush listeners are still raising new events after "
         f"{_MAX_ROUNDS} rounds: check for a cycle"
     )
+
+
+def _has_changes(session: Session) -> bool:
+    return bool(session.dirty or session.new or session.deleted)
 
 
 def _needs_lock(state: State) -> bool:

@@ -77,6 +77,22 @@ def test_a_root_is_not_loaded_for_its_child(theatre):
     assert theatre.versions() == [2, 1]
 
 
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda session: session.add(Seat(id=2, show_id=1)),
+        lambda session: session.delete(session.get(Extra, 1)),
+    ],
+    ids=["addition", "deletion"],
+)
+def test_a_listener_can_change_a_child_after_the_flush_of_the_commit(theatre, change):
+    with theatre.shop.sessions.begin() as session:
+        edit(session.get(Show, 2))
+        sa.event.listen(session, "after_flush_postexec", lambda *_: change(session), once=True)
+
+    assert theatre.versions() == [2, 2]
+
+
 def test_a_root_without_a_version_is_left_alone(theatre):
     with theatre.shop.sessions.begin() as session:
         session.add(GuestBook(id=1))
