@@ -20,7 +20,7 @@ from pragmatic_ddd_sqlalchemy.session.structure.children import (
 )
 
 # Keys in InstanceState.info.
-_IS_MERGED = "pragmatic_ddd.is_merged"
+_HAS_STORED_COPY = "pragmatic_ddd.has_stored_copy"
 _IS_INCOMPLETE = "pragmatic_ddd.is_incomplete"
 
 # A backref can change a list that is not loaded.
@@ -49,7 +49,12 @@ def note_merged_roots(given: object) -> None:
     if state.transient:
         cascade = state.mapper.cascade_iterator("merge", state, lambda part: not part.transient)
         for merged in (state, *(part for _, _, part, _ in cascade)):
-            merged.info[_IS_MERGED] = True
+            note_stored_copy(merged)
+
+
+def note_stored_copy(state: State) -> None:
+    """Record that the values of a new object are stored, though it never enters the session."""
+    state.info[_HAS_STORED_COPY] = True
 
 
 def note_failed_constructor(state: State, *_arguments: object) -> None:
@@ -76,7 +81,7 @@ def _is_unadded(root: State) -> bool:
     """An aggregate that was expunged or rolled back has been added, and was left out on purpose."""
     if not root.transient or root.insert_order is not None:
         return False
-    return not (_IS_MERGED in root.info or is_incomplete(root))
+    return not (_HAS_STORED_COPY in root.info or is_incomplete(root))
 
 
 def _check_added(holder: object, relationship: Relationship, root: AggregateRoot) -> None:

@@ -248,6 +248,13 @@ def test_it_can_enter_the_session_in_any_way(app, session, guest, store):
     assert stored(app) == ([1], 1)
 
 
+def test_it_can_be_saved_in_bulk(app, session, guest):
+    session.bulk_save_objects([Booking(id=1, guest=guest, guest_id=guest.id)])
+    session.commit()
+
+    assert stored(app) == ([1], 0)
+
+
 def refer_by_id(_session, guest):
     Booking(id=1, guest_id=guest.id).collect_event(Booked(aggregate_id="1"))
 
