@@ -85,6 +85,10 @@ def _error_faults(command):
         yield str(error)
     elif isinstance(error, IntegrityError) and entry_point in ("session", "handler"):
         # A session raises SQLAlchemy's errors for its own statements, as documented.
+        if command.decision is None and program.state.has_overwritten_change:
+            # The query has taken a new child from its list, and a savepoint's release has flushed
+            # it before the commit could refuse. ``_leftovers`` checks that nothing was stored.
+            return
         if not decision.has_duplicate_key or decision.sharing:
             yield f"raw IntegrityError: {error}"
     elif program.state.copy_function == "deepcopy" and _is_deep_copy_rejected(error):
