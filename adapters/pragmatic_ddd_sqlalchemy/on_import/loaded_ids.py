@@ -18,7 +18,11 @@ from pragmatic_ddd.domain.entity import convert_ids_with
 from pragmatic_ddd.domain.model import is_pydantic_model
 from pragmatic_ddd.domain.typed_ids import IdClass, column_id_class, id_text
 from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
-from pragmatic_ddd_sqlalchemy.primitives.key_types import is_uuid_text, plain_type_of
+from pragmatic_ddd_sqlalchemy.primitives.key_types import (
+    is_uuid_object,
+    is_uuid_text,
+    plain_type_of,
+)
 
 _Converter = Callable[[object], object]
 
@@ -68,10 +72,16 @@ def _converter(column: sa.ColumnElement[Any]) -> _Converter | None:
     if isinstance(kind, sa.Integer):
         return functools.partial(_as_plain_id, int, int)
     if is_uuid_text(kind):
-        return functools.partial(_as_plain_id, None, lambda text: str(uuid.UUID(text)))
-    if isinstance(kind, sa.Uuid) and kind.as_uuid:
+        return functools.partial(_as_plain_id, None, _uuid_text)
+    if is_uuid_object(kind):
         return functools.partial(_as_plain_id, uuid.UUID, uuid.UUID)
+    if isinstance(kind, sa.Uuid):  # one of its variants may accept only text
+        return functools.partial(_as_plain_id, uuid.UUID, _uuid_text)
     return None
+
+
+def _uuid_text(text: str) -> str:
+    return str(uuid.UUID(text))
 
 
 def _as_plain_id(loaded_type: type | None, parse: Callable[[str], object], value: object) -> object:

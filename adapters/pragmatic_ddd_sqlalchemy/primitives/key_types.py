@@ -15,8 +15,16 @@ def plain_type_of(kind: TypeEngine[Any]) -> TypeEngine[Any]:
 
 def is_uuid_text(kind: TypeEngine[Any]) -> bool:
     """Return whether a type loads a UUID as text in lower case, on every database."""
-    variants = (kind, *kind._variant_mapping.values())  # noqa: SLF001  # there is no public name
-    return all(isinstance(variant, sa.Uuid) and not variant.as_uuid for variant in variants)
+    return all(isinstance(variant, sa.Uuid) and not variant.as_uuid for variant in _variants(kind))
+
+
+def is_uuid_object(kind: TypeEngine[Any]) -> bool:
+    """Return whether a type loads a ``uuid.UUID``, on every database."""
+    return all(isinstance(variant, sa.Uuid) and variant.as_uuid for variant in _variants(kind))
+
+
+def _variants(kind: TypeEngine[Any]) -> list[TypeEngine[Any]]:
+    return [kind, *kind._variant_mapping.values()]  # noqa: SLF001  # there is no public name
 
 
 def _converts_values(kind: sa.TypeDecorator[Any]) -> bool:

@@ -169,3 +169,20 @@ def test_a_sqlmodel_class_converts_its_id():
         id: uuid.UUID = sqlmodel.Field(primary_key=True)
 
     assert Ticket(id=TEXT.upper()).id == uuid.UUID(TEXT)
+
+
+def test_an_id_stays_text_if_a_variant_of_its_column_needs_that():
+    class Base(orm.DeclarativeBase):
+        pass
+
+    class Ticket(Base, Versioned, AggregateRoot):
+        __tablename__ = "tickets"
+        id = orm.mapped_column(sa.Uuid().with_variant(sa.String(36), "sqlite"), primary_key=True)
+
+    engine = sa.create_engine("sqlite://")
+    with engine.begin() as connection, orm.Session(connection) as session:
+        Base.metadata.create_all(connection)
+        session.add(Ticket(id=TEXT.upper()))
+
+        assert session.scalars(sa.select(Ticket.id)).all() == [TEXT]
+    engine.dispose()
