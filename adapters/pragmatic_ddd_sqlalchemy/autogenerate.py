@@ -141,7 +141,8 @@ def _render_rescaling(context: AutogenContext, operation: _RescaleAmounts) -> li
     prefix = context.opts["alembic_module_prefix"] or ""
     return [
         f"if {prefix}get_context().dialect.name == 'sqlite':",
-        "# ExactDecimalType stores scaled integers on SQLite.",
+        "# ExactDecimalType stores scaled integers on SQLite. Remove this if the application",
+        "# has already written this column with that type, or the amounts are scaled twice.",
         f"{prefix}execute({operation.statement!r})",
         "",  # ends the block
     ]

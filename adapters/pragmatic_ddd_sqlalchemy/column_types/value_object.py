@@ -162,7 +162,7 @@ def _problems(written: object, *, in_jsonb: bool) -> Iterator[str]:
 
 
 def _problems_of_text(text: str, *, in_jsonb: bool) -> Iterator[str]:
-    # The text is not quoted: it may belong to a field with repr=False.
+    # The text is not quoted: it may be a secret.
     if in_jsonb and "\0" in text:
         yield "a string contains NUL, which JSONB cannot store"
     if not text.isascii() and any("\ud800" <= character <= "\udfff" for character in text):
