@@ -26,9 +26,9 @@ from pragmatic_ddd_sqlalchemy.session.structure.children import (
 from pragmatic_ddd_sqlalchemy.session.structure.composites import optional_composites
 from pragmatic_ddd_sqlalchemy.session.structure.lossy_columns import rounded_columns
 from pragmatic_ddd_sqlalchemy.session.structure.unmapped_fields import (
-    declared_target,
     find_unmapped,
     is_declared,
+    is_declared_content,
     roots_in,
     with_children,
 )
@@ -84,12 +84,9 @@ def _unloaded_relationships(mapper: Mapper[Any]) -> Iterator[Problem]:
     for relationship in declared_relationships(mapper):
         if relationship.lazy not in {"noload", None}:
             continue
-        if mapper.configured:
-            is_inside = is_content(relationship)
-        else:
-            target = declared_target(relationship)
-            is_owned = relationship.cascade.delete and relationship.info.get(CHILD, True)
-            is_inside = is_owned and target is not None and not _is_root(target)
+        is_inside = (
+            is_content(relationship) if mapper.configured else is_declared_content(relationship)
+        )
         if is_inside:
             yield Problem(
                 f'{relationship} has lazy="noload", so an invariant would miss its stored members',

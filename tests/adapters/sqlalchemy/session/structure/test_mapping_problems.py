@@ -59,18 +59,19 @@ def errors_of(app):
     return raised.value.problems
 
 
+@pytest.mark.parametrize("cascade", ["all, delete-orphan", "save-update"])
 @pytest.mark.parametrize("lazy", ["noload", None])
-def test_the_start_rejects_children_that_an_invariant_would_not_see(base, app, lazy):
-    order_with_lines(base, app, lazy=lazy, cascade="all, delete-orphan")
+def test_the_start_rejects_children_that_an_invariant_would_not_see(base, app, lazy, cascade):
+    order_with_lines(base, app, lazy=lazy, cascade=cascade)
 
     (problem,) = errors_of(app)
     assert problem.startswith('Order.lines has lazy="noload"')
 
 
-def test_a_session_rejects_them_if_the_start_could_not_know(base, app):
+def test_a_session_rejects_them_if_the_application_is_not_started(base, app):
     order, _ = order_with_lines(base, app, lazy="noload")
 
-    with app, pytest.raises(TypeError, match=r'Order\.lines has lazy="noload"'):
+    with pytest.raises(TypeError, match=r'Order\.lines has lazy="noload"'):
         store(app, order(id=1))
 
 
