@@ -1,6 +1,7 @@
 """Finds out whether a session that the user's code commits has writes that are not stored yet."""
 
 import contextlib
+import functools
 import re
 from collections.abc import Callable
 from typing import Any
@@ -15,7 +16,7 @@ from pragmatic_ddd_sqlalchemy.instrumentation.listeners import (
     add_listener,
     remove_listener,
 )
-from pragmatic_ddd_sqlalchemy.instrumentation.methods import override_methods
+from pragmatic_ddd_sqlalchemy.instrumentation.methods import OverriddenMethod, override_methods
 from pragmatic_ddd_sqlalchemy.primitives.sql import COMMENTS
 from pragmatic_ddd_sqlalchemy.primitives.sql_text import is_writing
 from pragmatic_ddd_sqlalchemy.session.structure.composites import is_modified
@@ -23,6 +24,7 @@ from pragmatic_ddd_sqlalchemy.session.tracking.session import OutboxSession
 
 _ENDS_TRANSACTION = re.compile(r"\s*(COMMIT|ROLLBACK)(\s+WORK)?[\s;]*$", re.IGNORECASE)
 _CALLS_PROCEDURE = re.compile(rf"{COMMENTS}CALL\b", re.IGNORECASE | re.DOTALL)
+_LOADING_METHODS: tuple[OverriddenMethod, ...] = ("get", "execute", "scalar", "scalars")
 
 
 @attrs.define(eq=False)
@@ -36,8 +38,9 @@ class UncommittedWrites:
     is_async: bool = False
     _written: set[sa.Connection] = attrs.field(factory=set, init=False)
     _listeners: contextlib.ExitStack = attrs.field(factory=contextlib.ExitStack, init=False)
-    # The unflushed objects of the transaction's owner, if it had unsent writes before the watch.
-    _exempt: dict[int, object] | None = attrs.field(default=None, init=False)
+    _exempt: dict[int, object] = attrs.field(factory=dict, init=False)  # by id()
+    _counts_events: bool = attrs.field(default=True, init=False)
+    _is_used: bool = attrs.field(default=True, init=False)
 
     def watch(self, connection: sa.Connection) -> None:
         """Start watching a connection of the transaction."""
@@ -74,25 +77,22 @@ class UncommittedWrites:
 
     def exempt_unsent(self, session: Session) -> None:
         """Do not count the writes that the session has not sent yet, even if it flushes them."""
-        if not has_unsent_writes(session):
-            return
         self._exempt = _unflushed_objects(session)
-        flush = session.flush
-
-        def flush_uncounted(*arguments: Any, **options: Any) -> None:  # noqa: ANN401  # passed on
-            if self._has_own_unsent(session):
-                flush(*arguments, **options)
-                return
-            written = set(self._written)
-            flush(*arguments, **options)
-            self._written = written
-            self._exempt = _unflushed_objects(session)
-
-        self._listeners.callback(override_methods(session, {"flush": flush_uncounted}))
+        self._counts_events = not _has_events(session)
+        # Finding changes in place takes long, so it waits until the session is used.
+        self._is_used = False
+        methods = {name: getattr(session, name) for name in _LOADING_METHODS}
+        methods["flush"] = functools.partial(self._flush, session, session.flush)
+        overrides = {
+            name: functools.partial(self._use, session, method) for name, method in methods.items()
+        }
+        self._listeners.callback(override_methods(session, overrides))
 
     def need_commit(self, session: Session) -> bool:
         """Return whether it has a write, sent or not, that only the session's commit can store."""
-        return self._has_own_unsent(session) or any(
+        if self._has_own_changes(session) or (self._counts_events and _has_events(session)):
+            return True
+        return any(
             not _is_borrowed(session, connection)
             and (connection.invalidated or not is_autocommit(connection))
             for connection in self._written
@@ -103,18 +103,47 @@ class UncommittedWrites:
         """Stop watching."""
         self._listeners.close()
 
-    def _has_own_unsent(self, session: Session) -> bool:
-        if self._exempt is None:
-            return has_unsent_writes(session)
+    def _use(
+        self, session: Session, method: Callable[..., object], /, *args: object, **options: object
+    ) -> object:
+        if not self._is_used:
+            self._is_used = True
+            known = _unflushed_objects(session)
+            _flag_changes_in_place(session)
+            found = _unflushed_objects(session)
+            self._exempt |= {key: found[key] for key in found.keys() - known.keys()}
+        return method(*args, **options)
+
+    def _flush(
+        self, session: Session, flush: Callable[..., None], /, *args: object, **options: object
+    ) -> None:
+        is_exempt = bool(self._exempt) and not self._has_own_changes(session)
+        written = set(self._written)
+        flush(*args, **options)
+        if is_exempt:
+            self._written = written
+            self._exempt = _unflushed_objects(session)
+
+    def _has_own_changes(self, session: Session) -> bool:
+        if self._is_used:
+            _flag_changes_in_place(session)
         return not _unflushed_objects(session).keys() <= self._exempt.keys()
 
 
 def has_unsent_writes(session: Session) -> bool:
     """Return whether a session has changes that it has not flushed, or events or jobs."""
+    return _has_events(session) or bool(_unflushed_objects(session))
+
+
+def _has_events(session: Session) -> bool:
     stack = session.outbox_work.stack if isinstance(session, OutboxSession) else None
-    if stack is not None and stack.has_events:
-        return True
-    return bool(session.new or session.deleted or any(map(is_modified, session.dirty)))
+    return stack is not None and stack.has_events
+
+
+def _flag_changes_in_place(session: Session) -> None:
+    """Make them appear in ``session.dirty``, without a query."""
+    if isinstance(session, OutboxSession):
+        session.outbox_work.mutations.before_discarding()
 
 
 def _unflushed_objects(session: Session) -> dict[int, object]:

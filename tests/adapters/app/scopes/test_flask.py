@@ -11,10 +11,19 @@ from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import orm
 
 from pragmatic_ddd.errors import ConcurrencyError, UnitOfWorkError
-from pragmatic_ddd_app import Application, Job, Router, SessionScope, enqueue
+from pragmatic_ddd_app import (
+    AggregateRoot,
+    Application,
+    Job,
+    Router,
+    SessionScope,
+    Versioned,
+    enqueue,
+)
 from pragmatic_ddd_app.session_arguments import outbox_of, sync_session_of
 from pragmatic_ddd_pytest import OutboxTester
 from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
+from tests.support.calls import count_calls
 from tests.support.waiting import eventually
 
 
@@ -315,3 +324,74 @@ def test_the_work_of_a_request_does_not_hide_a_commands_sent_writes(shop, reques
             session.commit()
         session.rollback()
         assert shop.note_class.query.count() == (step == "reads" and request_has == "a change")
+
+
+def create_basket(shop):
+    class Basket(shop.db.Model, Versioned, AggregateRoot):
+        aggregate_name = "flask.basket"
+        id = sa.Column(sa.Integer, primary_key=True)
+        items = sa.Column(sa.JSON)
+
+    web = shop.create_app("first")
+    with web.app_context():
+        shop.db.session.add_all([Basket(id=1, items=[]), Basket(id=2, items=[])])
+        shop.db.session.commit()
+    return web, Basket
+
+
+@pytest.mark.parametrize("is_loaded", [False, True])
+@pytest.mark.parametrize("ending", ["returns", "queries", "raises"])
+def test_a_commands_change_in_place_is_an_uncommitted_write(shop, is_loaded, ending):
+    web, basket_class = create_basket(shop)
+    session = shop.db.session
+
+    def add_item(_: None):
+        session.get(basket_class, 1).items.append("tea")
+        if ending == "queries":
+            basket_class.query.count()
+        if ending == "raises":
+            raise ValueError("sold out")
+
+    with web.test_request_context():
+        loaded = basket_class.query.all() if is_loaded else []
+        with pytest.raises(ValueError if ending == "raises" else UnitOfWorkError):
+            app_of(web).execute(add_item, None)
+        with rejected_if(loaded, "call rollback"):
+            session.commit()
+        session.rollback()
+        assert session.get(basket_class, 1).items == []
+
+
+@pytest.mark.parametrize("step", ["nothing", "gets", "queries"])
+def test_a_command_is_not_blamed_for_its_requests_change_in_place(shop, step):
+    web, basket_class = create_basket(shop)
+    session = shop.db.session
+
+    def read_baskets(_: None):
+        if step == "gets":
+            session.get(basket_class, 2)
+        if step == "queries":
+            basket_class.query.count()
+
+    with web.test_request_context():
+        session.get(basket_class, 1).items.append("tea")
+        app_of(web).execute(read_baskets, None)
+        session.commit()
+        assert session.get(basket_class, 1).items == ["tea"]
+
+
+def test_a_command_does_not_compare_the_objects_of_a_session_that_it_does_not_use(shop):
+    web, basket_class = create_basket(shop)
+    session = shop.db.session
+
+    def calls_of_a_command():
+        return min(count_calls(app_of(web).execute, lambda _: None, None) for _ in range(2))
+
+    with web.test_request_context():
+        session.execute(sa.insert(basket_class), [{"id": 3 + n, "items": []} for n in range(200)])
+        session.commit()
+        baskets = [session.get(basket_class, 1)]
+        calls_with_one = calls_of_a_command()
+        baskets += basket_class.query.all()
+
+        assert calls_of_a_command() < calls_with_one + 100
