@@ -58,6 +58,11 @@ def on_flush(find: _Find[StateT], callback: Callable[[StateT], None]) -> None:
     add_listener(Session, "after_flush", listener)
 
 
+def before_commit(find: _Find[StateT], callback: _Callback[StateT]) -> None:
+    """Report that a commit is about to flush."""
+    add_listener(Session, "before_commit", _outside_savepoints(find, callback))
+
+
 def on_commit(find: _Find[StateT], callback: _Callback[StateT], *, first: bool = False) -> None:
     """Report a successful commit; with ``first``, before an existing listener can fail."""
     add_listener(Session, "after_commit", _outside_savepoints(find, callback), insert=first)

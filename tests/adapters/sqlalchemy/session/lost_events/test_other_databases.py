@@ -250,3 +250,19 @@ def test_a_correct_program_gets_no_warning_and_no_query(shop, other, caplog, pro
 
     assert warning_codes(caplog) == []
     assert count_look_ups(statements) == 0
+
+
+@pytest.mark.parametrize("is_added_again", [False, True])
+def test_an_event_is_rejected_even_if_the_commit_has_no_statement(other, is_added_again):
+    place(other, info={"pragmatic_ddd.handles_events": True})
+
+    with Session(other, expire_on_commit=False) as session:
+        order = session.get(Order, "o1")
+        session.commit()
+        if is_added_again:
+            session.close()
+        order.say_paid()
+        session.add(order)
+
+        with pytest.raises(UnitOfWorkError, match=ATTACH_IT):
+            session.commit()
