@@ -21,6 +21,7 @@ _SessionMethod = Literal[
 _ScopedSessionMethod = Literal["remove"]  # sync or async; it keeps a session whose close() raises
 _AsyncSessionMethod = Literal["__aexit__", "close", "reset"]  # only these see the caller's error
 _InstrumentedListMethod = Literal["__imul__"]  # SQLAlchemy does not instrument it
+_AttributeImplMethod = Literal["set_committed_value"]  # it fires no event
 _AutogenContextMethod = Literal["run_object_filters"]  # Alembic's; only env.py can pass a filter
 _CompileStateMethod = Literal["orm_pre_session_exec"]  # see bulk_statements.py
 
@@ -51,6 +52,7 @@ WrappedMethod = Literal[
     _ScopedSessionMethod,
     _AsyncSessionMethod,
     _InstrumentedListMethod,
+    _AttributeImplMethod,
     _AutogenContextMethod,
     _CompileStateMethod,
     _DialectMethod,
