@@ -1,5 +1,6 @@
 """How MySQL and MariaDB treat the application's own columns."""
 
+import re
 from typing import Any
 
 import sqlalchemy as sa
@@ -14,6 +15,8 @@ _ROUNDED_TYPES = {
     "NUMERIC": ("a whole number", "ExactDecimalType(12, 2)"),
     "FLOAT": ("six significant digits", "Double"),
 }
+# The precision is in bits. FLOAT(24) is how a model asks for single precision on purpose.
+_SMALL_FLOAT = re.compile(r"FLOAT\((1?\d|2[0-3])\)")
 _ROUNDING_FUNCTIONS = frozenset({"round", "truncate", "floor", "ceil", "ceiling"})
 
 
@@ -28,6 +31,9 @@ class MySqlUserColumns(IUserColumns):
 
     def rounding(self, column: sa.Column[Any], dialect: sa.Dialect) -> Rounding | None:
         type_name = column.type.compile(dialect).split()[0]  # without UNSIGNED
+        if _SMALL_FLOAT.fullmatch(type_name):
+            description = f"{type_name}, which MySQL and MariaDB round to six significant digits"
+            return Rounding(description, "Double")
         if type_name not in _ROUNDED_TYPES:
             return None
         precision, better_type = _ROUNDED_TYPES[type_name]
