@@ -220,6 +220,8 @@ def test_the_start_rejects_the_columns_that_its_database_rounds(base, new_engine
         lines = orm.relationship(Line, cascade="all, delete-orphan")
         custom = orm.mapped_column(Amount)
         single = orm.mapped_column(sa.Float)
+        ten_bits = orm.mapped_column(sa.Float(10))
+        deliberate = orm.mapped_column(sa.Float(24))
         unsigned = orm.mapped_column(
             sa.Integer().with_variant(mysql.DECIMAL(unsigned=True), "mysql")
         )
@@ -244,6 +246,7 @@ def test_the_start_rejects_the_columns_that_its_database_rounds(base, new_engine
         "lossy_lines.price",
         "lossy_orders.custom",
         "lossy_orders.single",
+        "lossy_orders.ten_bits",
         "lossy_orders.unsigned",
     ]
     with pytest.raises(ConfigurationError) as raised:
