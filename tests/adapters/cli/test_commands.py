@@ -4,12 +4,12 @@ import datetime as dt
 import io
 import json
 import secrets
+import select
 import signal
 import socket
 import sqlite3
 import subprocess
 import sys
-import time
 from contextlib import closing
 from pathlib import Path
 
@@ -418,11 +418,8 @@ def test_run_relays_and_consumes_until_sigterm(cli, module, tmp_path):
         stderr=subprocess.PIPE,
         text=True,
     ) as process:
-        deadline = time.monotonic() + 30
-        while not shop.app.operations.status().sent_per_second:
-            if time.monotonic() > deadline or process.poll() is not None:
-                break
-            time.sleep(0.02)
+        # A sent event may not have been handled yet, so wait for the handler's output.
+        select.select([process.stdout], [], [], 30)
         process.send_signal(signal.SIGTERM)
         out, err = process.communicate(timeout=30)
     shop.app.engine.dispose()

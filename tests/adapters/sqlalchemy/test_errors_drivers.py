@@ -174,7 +174,7 @@ def test_transaction_operations_report_an_unknown_outcome(shop, driver):
     with gated(shop) as (url, lose_response), pytest.raises(CommitOutcomeUnknownError):
         run(url, driver, scenario)
 
-    assert shop.orders() == {"o1": (True, 1)}
+    assert shop.orders() == {"o1": (True, 2)}  # the UPDATE has advanced the version
 
 
 def test_a_database_error_after_the_commit_is_not_retryable(tmp_path):
