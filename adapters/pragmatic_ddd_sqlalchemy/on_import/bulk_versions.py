@@ -197,9 +197,16 @@ def _advance_in_upsert(bulk: BulkStatement) -> None:
     if clause is None or name is None:
         return
     values = getattr(clause, name)  # a dict, or a list of pairs in SQLAlchemy 2.0
-    if _includes(column, dict(values)):
+    advanced = dict(values)
+    target = next((target for target in advanced if _includes(column, [target])), column.key)
+    given = advanced.get(target)
+    if given is None:
+        advanced[target] = column + 1
+    elif isinstance(given, sa.Column) and isinstance(given.table, sa.Alias):
+        # An upsert of all columns takes the version of the new row, which is 1 by default.
+        advanced[target] = sa.case((given > column, given), else_=column + 1)
+    else:
         return
-    advanced = {**dict(values), column.key: column + 1}
     clause = clause._clone()  # noqa: SLF001
     setattr(clause, name, advanced if isinstance(values, dict) else list(advanced.items()))
     bulk.statement = statement.execution_options()  # a copy

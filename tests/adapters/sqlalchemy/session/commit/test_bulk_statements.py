@@ -258,6 +258,26 @@ def test_an_upsert_advances_the_version_unless_it_sets_it(session):
     assert versions(session, Product)[0] == 7
 
 
+@pytest.mark.parametrize(("given", "version"), [({}, 3), ({"version": 2}, 3), ({"version": 7}, 7)])
+def test_an_upsert_of_all_columns_never_resets_the_version(session, given, version):
+    session.execute(restock(Product))
+    name = session.get_bind().dialect.name
+    row = {"id": 1, "stock": 0, **given}
+    if name in {"mysql", "mariadb"}:
+        insert = mysql.insert(Product).values(row)
+        statement = insert.on_duplicate_key_update(dict(insert.inserted.items()))
+    else:
+        insert = (postgresql if name == "postgresql" else sqlite).insert(Product).values(row)
+        new_values = {column: insert.excluded[column.key] for column in Product.__table__.columns}
+        statement = insert.on_conflict_do_update(index_elements=["id"], set_=new_values)
+
+    session.execute(statement)
+
+    assert session.execute(sa.select(Product.stock, Product.version).filter_by(id=1)).all() == [
+        (0, version)
+    ]
+
+
 @pytest.mark.parametrize("statement", [restock(Product), sa.update(Book).values(pages=1)])
 def test_a_loaded_root_can_be_changed_after_the_statement(session, statement):
     roots = [session.get(Product, 1), session.get(Book, 2)]
