@@ -439,3 +439,17 @@ def test_async_code_loads_a_relationship_but_cannot_discard_a_change(app, engine
 
     assert asyncio.run(rename()) == 1
     assert stored(app) == ("new", 1)
+
+
+@pytest.mark.parametrize("change", ["child", "grandchild"])
+def test_a_changed_child_cannot_be_expunged_until_it_is_flushed(app, session, post, change):
+    CHANGES[change](post)
+    post.announce()
+
+    with pytest.raises(UnitOfWorkError, match=REFUSAL):
+        session.expunge(post.sections[0])
+    session.flush()
+    session.expunge(post.sections[0])
+    session.commit()
+
+    assert stored(app, Section.text if change == "child" else Figure.caption) == ("new", 1)
