@@ -210,7 +210,7 @@ def _may_be_loaded_under_another_key(session: Session, roots: Roots) -> bool:
 
 def _lock_and_find(session: Session, roots: Roots) -> Roots:
     """Lock the roots, and return them under their stored keys."""
-    found = {identity: state for identity, state in roots.items() if state is not None}
+    found: Roots = {identity: state for identity, state in roots.items() if state is not None}
     for mapper, keys in _batches(roots):
         for key in _lock(_connection(session, mapper), mapper, keys):
             identity = mapper.identity_key_from_primary_key(tuple(key))
