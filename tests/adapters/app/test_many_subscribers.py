@@ -120,7 +120,9 @@ def test_enqueuing_does_not_search_all_subscribers(engine):
         for job in jobs:
             app.subscriber(job.__name__)(handler_of(job))
         with app.session() as session:
-            return executed_lines(lambda: enqueue(session, jobs[0]()))
+            lines = executed_lines(lambda: enqueue(session, jobs[0]()))
+            session.rollback()
+        return lines
 
     lines_for(1)  # fills the caches
     assert lines_for(50) == pytest.approx(lines_for(1), abs=25)

@@ -554,11 +554,11 @@ def test_a_joined_command_and_its_owner_each_have_their_own_stored_state(observe
         assert stored_state(new) is None
 
 
-def test_a_plain_session_does_not_lock_roots_after_a_joined_command(observer):
+def test_a_plain_session_advances_a_root_after_a_joined_command(observer):
     with an_app(observer, roles=[]).session() as session, session.begin():
         commands_in(session).execute(load, pay(20))
         session.get(Cart, 1).items[0].count = 2
-    assert column(observer, "SELECT version FROM carts") == [1]
+    assert column(observer, "SELECT version FROM carts") == [2]
 
 
 def test_a_command_that_is_cancelled_during_its_commit_finishes_it(engine, observer):

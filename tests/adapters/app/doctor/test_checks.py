@@ -518,7 +518,7 @@ def test_the_dead_letters_of_the_group_are_a_warning(new_app):
 
     assert (finding.check, finding.severity) == ("dead-letters", "warning")
     assert f"group {name} has 1 dead letter" in finding.problem
-    assert "out of boxes" in finding.problem
+    assert "the decoder failed with RuntimeError at test_checks.py:" in finding.problem
 
 
 @on_sqlite

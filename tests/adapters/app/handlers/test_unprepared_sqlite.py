@@ -118,6 +118,8 @@ def test_a_change_and_its_event_are_atomic(app, database, change, is_committed):
         record(app, session, "a1")
         if is_committed:
             session.commit()
+        else:
+            session.rollback()
 
     assert len(notes(database)) == stored_events(database) == int(is_committed)
 
