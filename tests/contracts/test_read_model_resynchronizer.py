@@ -32,7 +32,7 @@ class StoredOrders:
     engine: sa.Engine
 
     def save(self, aggregate_id: str) -> int:
-        with orm.Session(self.engine) as session:
+        with orm.Session(self.engine, info={"pragmatic_ddd.handles_events": True}) as session:
             order = session.get(Order, aggregate_id)
             if order is None:
                 session.add(Order.place(aggregate_id, "ann", [_TEACUP]))

@@ -56,6 +56,16 @@ def test_it_spares_the_children_that_have_left_a_dynamic_list(library, uses_sess
     assert library.stored(Draft.author_id) == {1: 2}
 
 
+def test_get_in_a_plain_session_returns_a_deleted_aggregate_until_the_flush(library):
+    with orm.Session(library.engine) as session:
+        author = session.get(Author, 1)
+        session.delete(author)
+        assert session.get(Author, 1) is author
+
+        session.flush()
+        assert session.get(Author, 1) is None
+
+
 @on_every_database
 def test_rows_can_be_moved_after_a_query_has_omitted_the_aggregate(library):
     library.insert(Sign, [1], shelf_id=1)
