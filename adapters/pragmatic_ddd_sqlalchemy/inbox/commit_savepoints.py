@@ -20,7 +20,10 @@ from pragmatic_ddd.application.durable.calls import current_call
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.inbox.commit_warnings import OWN_SESSION_ADVICE
 from pragmatic_ddd_sqlalchemy.instrumentation.methods import override_methods
-from pragmatic_ddd_sqlalchemy.session.consistency.root_locks import keep_loaded_versions
+from pragmatic_ddd_sqlalchemy.session.consistency.root_locks import (
+    keep_loaded_versions,
+    note_current_versions,
+)
 from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack
 from pragmatic_ddd_sqlalchemy.session.tracking.session import OutboxSession
 
@@ -150,8 +153,11 @@ class _Savepoints:
 
     def _expire_all(self) -> None:
         """Expire what a real commit or rollback would."""
+        stack = self._stack()
+        if stack is not None:
+            note_current_versions(stack)
         self.session.expire_all()
-        if (stack := self._stack()) is not None:
+        if stack is not None:
             keep_loaded_versions(stack)
 
     def _stack(self) -> FrameStack | None:

@@ -93,12 +93,25 @@ def load_changed_roots(session: Session, stack: FrameStack) -> None:
             note_changed_roots(stack, found)
 
 
+def note_current_versions(stack: FrameStack) -> None:
+    """Update the recorded versions, which the transaction's own bulk UPDATE may have advanced.
+
+    They go into the innermost frame, so that its rollback brings the earlier ones back.
+    """
+    current = stack.top.parts[RootChanges].to_write
+    for frame in stack.frames:
+        for state, (root, _) in list(frame.parts[RootChanges].to_write.items()):
+            key = version_key(state.mapper)
+            if key is not None and key in state.dict:
+                current[state] = (root, state.dict[key])
+
+
 def keep_loaded_versions(stack: FrameStack) -> None:
     """Restore the versions that a savepoint's rollback has expired.
 
     A reloaded version could be that of a concurrent change, which would then go unnoticed.
     """
-    for frame in stack.frames:
+    for frame in reversed(stack.frames):
         for state, (root, version) in frame.parts[RootChanges].to_write.items():
             key = version_key(state.mapper)
             is_expired = key in state.expired_attributes and version is not None

@@ -269,6 +269,38 @@ def test_discarding_a_later_change_keeps_the_committed_events(app, database, kin
     assert echoes == ["first", "second"]
 
 
+class Clapper(BellBase):
+    __tablename__ = "clappers"
+    id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+    tower_id: orm.Mapped[int] = orm.mapped_column(sa.ForeignKey("towers.id"))
+
+
+class Tower(BellBase, Versioned, AggregateRoot, name="durable.tower"):
+    __tablename__ = "towers"
+    id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+    height: orm.Mapped[int] = orm.mapped_column(default=0)
+    clappers: orm.Mapped[list[Clapper]] = orm.relationship(cascade="all, delete-orphan")
+
+
+@pytest.mark.usefixtures("bells")
+def test_a_commit_after_a_bulk_update_does_not_conflict_with_a_child_change(app, database):
+    with database.begin() as connection:
+        connection.execute(sa.insert(Tower).values(id=1))
+
+    @app.subscriber("build", allow_commit=True, retry=ONCE)
+    def build(_: Step, session: orm.Session):
+        session.expire_on_commit = True
+        tower = session.get_one(Tower, 1)
+        tower.clappers.append(Clapper(id=1))
+        session.execute(sa.update(Tower).values(height=30))
+        session.commit()
+
+    handle(app, database)
+
+    assert last_error(database) is None
+    assert rows(database, "SELECT height, version FROM towers") == [(30, 3)]
+
+
 def test_a_unit_of_work_can_be_committed(app, database):
     calls = []
 

@@ -142,6 +142,23 @@ def test_a_change_in_a_savepoint_counts_unless_it_is_rolled_back(theatre, end, v
     assert theatre.versions() == [version, 1]
 
 
+@pytest.mark.parametrize(("is_bulk_rolled_back", "version"), [(False, 3), (True, 2)])
+def test_a_rollback_keeps_the_version_of_an_own_bulk_update(theatre, is_bulk_rolled_back, version):
+    with theatre.work() as work:
+        show = work.get(Show, 1)
+        edit(show.seats[0])
+        outer = work.session.begin_nested()
+        work.session.execute(sa.update(Show).filter_by(id=1).values(text="Othello"))
+        inner = work.session.begin_nested()
+        edit(show)
+        inner.rollback()
+        if is_bulk_rolled_back:
+            outer.rollback()
+        work.commit()
+
+    assert theatre.versions() == [version, 1]
+
+
 def book_concurrently(theatre):
     with theatre.work() as work:
         work.get(Show, 1).seats.append(Seat(id=3))
