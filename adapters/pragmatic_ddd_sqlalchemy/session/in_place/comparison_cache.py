@@ -27,7 +27,8 @@ class _ComparisonGroup:
     def __init__(self, states: list[State]) -> None:
         self.states = states
         self._names: list[str] = []
-        self._values: list[dict[str, Any]] = []
+        self._owners: list[State] = []
+        self._values: list[dict[str, Any]] | None = None
         self._snapshots: list[dict[str, Any]] = []
         self._verified: object = None
         for state in states:
@@ -35,10 +36,15 @@ class _ComparisonGroup:
             mutable = mutable_attributes(cls)
             for name in () if mutable is None else (*mutable.columns, *mutable.composites):
                 self._names.append(name)
-                self._values.append(state.dict)
+                self._owners.append(state)
                 self._snapshots.append(snapshots_of(state))
 
+    def release_values(self) -> None:
+        self._values = None
+
     def is_unchanged(self) -> bool:
+        if self._values is None:
+            self._values = [state.dict for state in self._owners]
         pickled = fingerprint(list(map(dict.get, self._values, self._names)))
         inputs = pickled, list(map(dict.get, self._snapshots, self._names))
         if inputs == self._verified:
@@ -53,7 +59,7 @@ class _ComparisonGroup:
 
 @attrs.define(eq=False)
 class ComparisonCache:
-    """The groups of one session. They refer to the objects' values until ``clear`` is called."""
+    """The groups of one session. They refer to the objects' values until those are released."""
 
     _groups: dict[int, _ComparisonGroup] = attrs.field(factory=dict)
 
@@ -71,6 +77,11 @@ class ComparisonCache:
                 found += members
         return found + states[end:]
 
+    def release_values(self) -> None:
+        """Let Python free the objects, but remember the groups for the next transaction."""
+        for group in self._groups.values():
+            group.release_values()
+
     def clear(self) -> None:
-        """Release the values."""
+        """Forget the groups."""
         self._groups.clear()
