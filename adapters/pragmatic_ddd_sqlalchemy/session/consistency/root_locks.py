@@ -11,14 +11,13 @@ from sqlalchemy.orm import Session, attributes, object_mapper
 from pragmatic_ddd.domain.invariants import has_invariants
 from pragmatic_ddd_sqlalchemy.session.consistency.root_changes import RootChanges, UncheckedRoots
 from pragmatic_ddd_sqlalchemy.session.consistency.unchecked_roots import (
-    is_unversioned_root,
     load_parents,
+    roots_of_unloaded,
 )
 from pragmatic_ddd_sqlalchemy.session.consistency.versioning import touch, version_key
 from pragmatic_ddd_sqlalchemy.session.ownership.rows.catalog import cascaded_tables
 from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack
 from pragmatic_ddd_sqlalchemy.session.structure.children import ChangedRoots, root_mappers
-from pragmatic_ddd_sqlalchemy.session.structure.hidden_rows import get_even_if_hidden
 
 
 def note_changed_roots(stack: FrameStack, found: ChangedRoots) -> None:
@@ -81,16 +80,8 @@ def load_changed_roots(session: Session, stack: FrameStack) -> None:
     if UncheckedRoots in stack.top.parts:
         for checked in load_parents(session, stack):
             note_changed_roots(stack, checked)
-    unloaded = stack.top.parts[RootChanges].unloaded_parents
-    while unloaded:
-        (kind, key, token), _ = unloaded.popitem()
-        if is_unversioned_root(kind):
-            continue
-        parent = get_even_if_hidden(session, kind, key, token)
-        if parent is not None:
-            found = ChangedRoots(session)
-            found.add(parent)
-            note_changed_roots(stack, found)
+    for found in roots_of_unloaded(session, stack.top.parts[RootChanges].unloaded_parents):
+        note_changed_roots(stack, found)
 
 
 def note_current_versions(stack: FrameStack) -> None:

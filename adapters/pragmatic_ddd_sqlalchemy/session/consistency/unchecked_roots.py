@@ -81,7 +81,14 @@ def note_unchecked_roots(stack: FrameStack, found: ChangedRoots) -> ChangedRoots
 
 def load_parents(session: Session, stack: FrameStack) -> Iterator[ChangedRoots]:
     """Load the recorded parents that are needed as objects, and yield the roots to check."""
-    parents = stack.top.parts[UncheckedRoots].parents_to_load
+    for found in roots_of_unloaded(session, stack.top.parts[UncheckedRoots].parents_to_load):
+        for root in filter(has_hook, found.roots.values()):
+            attributes.flag_dirty(root)  # the next flush calls the hook
+        yield note_unchecked_roots(stack, found)
+
+
+def roots_of_unloaded(session: Session, parents: dict[Identity, None]) -> Iterator[ChangedRoots]:
+    """Load parents until none is left, and yield the roots of each. The caller may add more."""
     while parents:
         (kind, key, token), _ = parents.popitem()
         if is_unversioned_root(kind):
@@ -90,9 +97,7 @@ def load_parents(session: Session, stack: FrameStack) -> Iterator[ChangedRoots]:
         if parent is not None:
             found = ChangedRoots(session)
             found.add(parent)
-            for root in filter(has_hook, found.roots.values()):
-                attributes.flag_dirty(root)  # the next flush calls the hook
-            yield note_unchecked_roots(stack, found)
+            yield found
 
 
 def advance_unchecked_roots(session: Session, stack: FrameStack) -> None:
