@@ -87,7 +87,9 @@ def create_app(engine: sa.Engine, event_manager: type[IEventManager]) -> Applica
     container.register(IEventManager, event_manager)
     container.register(IEventSerializer, instance=serializer)
     container.register(IWarehouse, PrintingWarehouse)
-    return Application.service("shop", engine, metadata=metadata, routers=[router], ports=container)
+    return Application.service(
+        "shop", engine, metadata=metadata, events=[OrderPaid], routers=[router], ports=container
+    )
 
 
 def on_rocketmq() -> Application[sa.Engine]:

@@ -140,6 +140,7 @@ async def prepare(app: Application[AsyncEngine]) -> None:
         # In WAL mode, the console's queries and the traffic do not block each other.
         await connection.exec_driver_sql("PRAGMA journal_mode = WAL")
         await connection.run_sync(metadata.create_all)
+    await asyncio.to_thread(app.migrate)  # or the start would take the history for earlier data
     await add_history(app)
     await app.engine.dispose()  # the next event loop opens its own connections
 

@@ -35,11 +35,6 @@ class Confirmations:
     _waiting: collections.deque[_CommittedRows] = attrs.field(factory=collections.deque, init=False)
     _identity: object = attrs.field(default=None, init=False)
 
-    def confirm(self, state: LogState, sent: int | None) -> int:
-        """Confirm the remembered rows that committed before ``sent``, and return their number."""
-        ids = self.passed(state, sent)
-        return self.rows.confirm(ids) if ids else 0
-
     def passed(self, state: LogState, sent: int | None) -> list[int]:
         """Return and forget the remembered rows that committed before ``sent``."""
         if state.identity != self._identity or any(b.position > state.end for b in self._waiting):

@@ -9,6 +9,7 @@ about an old Debezium sees only the newest version on the Connect worker that re
 """
 
 import contextlib
+import datetime as dt
 import functools
 import threading
 from collections.abc import Iterator, Mapping, Sequence
@@ -23,12 +24,17 @@ from pragmatic_ddd.application.events import ConfigurableTopicResolver
 from pragmatic_ddd.application.events.wire_format import DEFAULT_SOURCE, is_source
 from pragmatic_ddd.application.inputs.arguments import implements, of_type
 from pragmatic_ddd.application.metrics import NoMetrics
+from pragmatic_ddd.application.outbox import ConfirmationLoop
+from pragmatic_ddd.application.outbox.destination.gate import DestinationGate, other_destination
+from pragmatic_ddd.application.outbox.sending.own_work import IOwnWork
 from pragmatic_ddd.application.topic_setup import SetupResult, TopicOptions
 from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError
 from pragmatic_ddd.ports import IEventMetrics, ITopicResolver, OutboxMode
 from pragmatic_ddd_cdc.binlog import Binlog
 from pragmatic_ddd_cdc.config import CdcConfig
+from pragmatic_ddd_cdc.dropped_rows import DroppedRows
 from pragmatic_ddd_cdc.errors import CdcError
+from pragmatic_ddd_cdc.own_service import OwnService
 from pragmatic_ddd_cdc.postgresql import PostgresLog
 from pragmatic_ddd_cdc.properties import (
     Drift,
@@ -50,6 +56,7 @@ from pragmatic_ddd_cdc.rest_api import (
     TaskState,
 )
 from pragmatic_ddd_cdc.rounds import Rounds
+from pragmatic_ddd_cdc.service_confirmation import ServiceConfirmation
 from pragmatic_ddd_cdc.stalls import KEEP_ALIVE, reconnects_itself
 from pragmatic_ddd_cdc.topic_reader import TopicReader, remedy_for
 from pragmatic_ddd_cdc.transaction_log import APPLY, ITransactionLog, LogState, listed
@@ -61,11 +68,14 @@ from pragmatic_ddd_kafka.diagnosis import check_replicas
 from pragmatic_ddd_kafka.topic_setup import create_single_partition_topics
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.connections.untraced import untraced
+from pragmatic_ddd_sqlalchemy.store.destination import DestinationRecord, DestinationRow
 
 _logger = get_logger(__name__)
 _misuse = MisuseLog(__name__)
 
 _CHECK_SETTINGS = "check the cdc.* settings, and that Kafka and Kafka Connect are running"
+# The subscribers of an application wait for the next round.
+_SERVICE_INTERVAL = dt.timedelta(milliseconds=500)
 _MIN_DEBEZIUM = (3, 7, 1)
 _OFFSET_AHEAD = "the offset of connector {} is ahead of the database's log"
 _ROUTE_ADVICE = (
@@ -168,6 +178,7 @@ class CdcConnector:
     source: str = attrs.field(default=DEFAULT_SOURCE, validator=is_source)
     oauth_callback: OAuthCallback | None = attrs.field(default=None, repr=False)
     metrics: IEventMetrics = attrs.field(factory=NoMetrics, validator=implements(IEventMetrics))
+    _service: OwnService | None = attrs.field(default=None, alias="_service", repr=False)
 
     def __attrs_post_init__(self) -> None:
         if (dialect := self.store.engine.dialect.name) not in ("postgresql", "mariadb", "mysql"):
@@ -214,9 +225,11 @@ class CdcConnector:
 
         Raises:
             CdcError: A server setting, a missing grant or topic, or an oversized event would stop
-                the connector, or its name is taken. Nothing was changed.
+                the connector, its name is taken, or the outbox has another destination. Nothing was
+                changed.
             KafkaStartError: Kafka is unreachable.
         """
+        _reject(list(self._destination_problems()))
         reading = self._read()
         if not reset:
             self._check_ownership(reading.drift)
@@ -226,6 +239,8 @@ class CdcConnector:
         action = self._action(reading, reset=reset)
         if dry_run or action == "unchanged":
             return action
+        if reading.drift is not None and reading.drift.publishes_jobs:
+            self.store.cdc.release()  # the snapshot recognizes a job only if it is PENDING
         if action == "created":
             self._log.reset()
             self._api.create_stopped(self._properties)
@@ -278,25 +293,38 @@ class CdcConnector:
         Raises:
             CdcError: The connector is not running or may skip events, or Kafka failed. A connector
                 whose offset is ahead of the log may have been stopped.
+            ConfigurationError: The outbox belongs to an ``Application``. Only its ``relay`` role
+                may confirm, because that also passes the events to its subscribers.
         """
-        with self._lock, untraced():
-            try:
-                reading = self._read()
-                self._discard_offset_if_ahead(reading)
-                _reject(list(self._sending_problems(reading)))
-                self._report_routes(reading.drift)
-                routes = self._compared(reading.drift)
-                self._check_skip_risks(routes.actual)
-                return self._rounds.run(
-                    log=self._log,
-                    state=reading.log,
-                    sent=reading.sent,
-                    is_past_snapshot=reading.is_past_snapshot,
-                    routes=routes,
-                )
-            except BaseException:
-                self._rounds.forget()
-                raise
+        if self._service is not None:
+            problem = (
+                "an Application's subscribers get its events as they are confirmed: start it with "
+                "the relay role instead of calling confirm()"
+            )
+            raise ConfigurationError([problem])
+        return self._confirm(None)
+
+    def confirmation_of_service(
+        self, own_work: IOwnWork, metrics: IEventMetrics
+    ) -> ConfirmationLoop:
+        """Return the loop of an application's ``relay`` role, which also stores its deliveries.
+
+        :meta private:
+        """
+        dropped = DroppedRows(self.store.cdc.storing_with(own_work), own_work)
+
+        def store_jobs() -> int:
+            with untraced():
+                self._check_destination()
+                return dropped.store_jobs()
+
+        return ServiceConfirmation(
+            confirm=functools.partial(self._confirm, own_work),
+            close=self.close,
+            store_jobs=store_jobs,
+            interval=_SERVICE_INTERVAL,
+            metrics=metrics,
+        )
 
     def close(self) -> None:
         """Close the connections to Kafka that ``confirm`` keeps. A later call opens new ones."""
@@ -370,6 +398,49 @@ class CdcConnector:
             return [attrs.evolve(finding, severity=Severity.WARNING) for finding in findings]
         return findings
 
+    def _confirm(self, own_work: IOwnWork | None) -> int:
+        with self._lock, untraced():
+            try:
+                self._check_destination()
+                reading = self._read()
+                self._discard_offset_if_ahead(reading)
+                _reject(list(self._sending_problems(reading)))
+                self._report_routes(reading.drift)
+                routes = self._compared(reading.drift)
+                self._check_skip_risks(routes.actual)
+                return self._rounds.run(
+                    log=self._log,
+                    state=reading.log,
+                    sent=reading.sent,
+                    is_past_snapshot=reading.is_past_snapshot,
+                    routes=routes,
+                    own_work=own_work,
+                )
+            except BaseException:
+                self._rounds.forget()
+                raise
+
+    def _check_destination(self) -> None:
+        if self._gate is not None:  # otherwise, the rows are checked as they are confirmed
+            self._gate.check()
+
+    @functools.cached_property
+    def _gate(self) -> DestinationGate | None:
+        if self._service is None:
+            return None
+        record = DestinationRecord(self.store.internals.limited_transactions)
+        return DestinationGate(self._service.destination, record)
+
+    def _destination_problems(self) -> Iterator[Problem]:
+        recorded = self.store.cdc.read(DestinationRow(self.store.table).read)
+        if recorded is None:
+            return
+        # A hand-wired connector has no event manager to name, so only the group is compared.
+        by_hand = attrs.evolve(recorded, group=None)
+        own = by_hand if self._service is None else self._service.destination
+        if problem := other_destination(recorded, own):
+            yield problem
+
     def _start_rounds(self) -> None:
         self._lock = threading.Lock()
         self._rounds = Rounds(self.store, self._api, self._new_reader(), self.metrics)
@@ -413,6 +484,7 @@ class CdcConnector:
             store=self.store,
             log=self._log,
             kafka=self.kafka.bootstrap_servers,
+            drops_jobs=self._service is not None,
         )
         transforms = transform_properties(
             source=self.source,
@@ -421,6 +493,7 @@ class CdcConnector:
             heartbeat_topic=heartbeat_topic(self.name),
             extract_headers=self.settings.extract_headers,
             heartbeat_rows=self._is_postgresql,
+            service=self._service,
         )
         return properties | self.settings.extra_properties | transforms
 
@@ -489,6 +562,9 @@ class CdcConnector:
         yield from reading.log.problems
         if drift.unsafe and drift.of_source:
             yield self._foreign(drift)
+        elif drift.publishes_jobs:
+            problem = f"connector {self.name} publishes local jobs, and does not mark events"
+            yield Problem(problem, APPLY)
         elif drift.unsafe:
             problem = f"connector {self.name} may skip events: it differs in {listed(drift.unsafe)}"
             yield Problem(problem, APPLY)

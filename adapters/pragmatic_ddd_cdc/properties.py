@@ -9,7 +9,16 @@ import attrs
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_cdc.config import MAX_NAME_LENGTH, CdcConfig
 from pragmatic_ddd_cdc.transaction_log import ITransactionLog
-from pragmatic_ddd_cdc.transforms import COLUMNS, TYPES, regex_literal, routed_topic, routes_of
+from pragmatic_ddd_cdc.transforms import (
+    COLUMNS,
+    DROP_PREFIXES,
+    PUBLISHED_PATTERN,
+    TYPES,
+    published_names,
+    regex_literal,
+    routed_topic,
+    routes_of,
+)
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.primitives.sql import schema_of
 
@@ -27,6 +36,7 @@ _ESSENTIAL_PREFIXES = (
     *("inconsistent.schema.", "offset.mismatch.", "lsn.flush.mode", "publication.", "slot.name"),
     *("snapshot.mode", "snapshot.include.", "snapshot.select.", "topic.prefix"),
     *("snapshot.locking.", "snapshot.isolation.", "post.processors", "producer.override.acks"),
+    *DROP_PREFIXES,
 )
 _RESERVED_PREFIXES = (
     *_ESSENTIAL_PREFIXES,
@@ -80,6 +90,7 @@ def source_properties(
     store: SqlAlchemyOutboxStore,
     log: ITransactionLog,
     kafka: str,
+    drops_jobs: bool = False,
 ) -> dict[str, str]:
     """Return the generated properties, other than the transforms."""
     url, is_postgresql = store.engine.url, store.engine.dialect.name == "postgresql"
@@ -91,6 +102,7 @@ def source_properties(
     table = regex_literal(str(log.table))
     quoted = log.table.quoted('"' if is_postgresql else "`")
     condition = log.guarded(store.cdc.snapshot_condition)
+    columns = (*COLUMNS, "status") if drops_jobs else COLUMNS
     history = {
         "schema.history.internal.kafka.bootstrap.servers": settings.kafka_bootstrap_servers
         or kafka,
@@ -106,7 +118,7 @@ def source_properties(
         "database.password": settings.database_password,
         "topic.prefix": name,
         "table.include.list": table,
-        "column.include.list": rf"{table}\.(?:{'|'.join(COLUMNS)})",
+        "column.include.list": rf"{table}\.(?:{'|'.join(columns)})",
         "skipped.operations": "u,d,t",
         # If the log no longer has the offset, a new snapshot sends what is not confirmed.
         "snapshot.mode": "when_needed",
@@ -148,13 +160,22 @@ class Drift:
 
     @property
     def route_differences(self) -> list[str]:
-        """Describes each event type that the connector sends to another topic."""
+        """Describes each event type that the connector sends to another topic, or may drop."""
         found = []
         for name in sorted(routes_of(self.expected).keys() | routes_of(self.actual).keys()):
             actual, expected = routed_topic(self.actual, name), routed_topic(self.expected, name)
             if actual != expected:
                 found.append(_difference(f"the topic of {name}", actual, expected))
+        actual_names = published_names(self.actual)
+        for name in sorted(published_names(self.expected) ^ actual_names):
+            states = ("known", "unknown") if name in actual_names else ("unknown", "known")
+            found.append(_difference(f"the event {name}", *states))
         return found
+
+    @property
+    def publishes_jobs(self) -> bool:
+        """Whether the connector was not created for an ``Application``, which expects that."""
+        return PUBLISHED_PATTERN in self.expected and PUBLISHED_PATTERN not in self.actual
 
     @property
     def descriptions(self) -> list[str]:
@@ -162,6 +183,7 @@ class Drift:
         names = self.names
         if routes := self.route_differences:
             names = [name for name in names if name.partition(".topic_")[0] != "transforms"]
+            names = [name for name in names if name != PUBLISHED_PATTERN]
         return routes + [
             _difference(name, self.actual.get(name), self.expected.get(name))
             if name in ("database.user", *_ADDRESS)

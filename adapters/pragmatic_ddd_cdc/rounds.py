@@ -1,13 +1,14 @@
 """What the ``relay`` role does for a running connector: confirm its rows, and keep it moving."""
 
 import contextlib
-import functools
 
 import attrs
 
 from pragmatic_ddd._loggers import get_logger
+from pragmatic_ddd.application.outbox.sending.own_work import IOwnWork
 from pragmatic_ddd.ports import IEventMetrics
 from pragmatic_ddd_cdc.confirmation import Confirmations
+from pragmatic_ddd_cdc.dropped_rows import DroppedRows
 from pragmatic_ddd_cdc.errors import CdcError
 from pragmatic_ddd_cdc.heartbeat import RowHeartbeat
 from pragmatic_ddd_cdc.properties import heartbeat_topic
@@ -16,7 +17,7 @@ from pragmatic_ddd_cdc.rest_api import ConnectApi
 from pragmatic_ddd_cdc.stalls import StallTimer, reconnects_itself, stall_seconds
 from pragmatic_ddd_cdc.topic_reader import Offsets, TopicReader
 from pragmatic_ddd_cdc.transaction_log import ITransactionLog, LogState
-from pragmatic_ddd_cdc.transforms import routes_heartbeats
+from pragmatic_ddd_cdc.transforms import published_names, routes_heartbeats
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 
 _logger = get_logger(__name__)
@@ -45,6 +46,7 @@ class Rounds:
         sent: int | None,
         is_past_snapshot: bool,
         routes: Routes,
+        own_work: IOwnWork | None,
     ) -> int:
         """Run one round, and return the number of confirmed rows.
 
@@ -55,18 +57,27 @@ class Rounds:
             is_past_snapshot: Whether it has committed an offset after its snapshot. That of
                 another server, as after a failover, is not a position.
             routes: Its properties.
+            own_work: Stores the deliveries of an application.
         """
         # A failover during the round must not confirm new rows that reuse the ids read so far.
         rows = self.store.cdc.pinned_to(next(iter(state.identity), None))
+        if own_work is not None:
+            rows = rows.storing_with(own_work)
         self._confirmations.rows = rows
         self._read_back.rows = rows
         count, properties = None, routes.actual
+
+        def passed() -> list[int]:
+            ids = self._confirmations.passed(state, sent)
+            if own_work is None:
+                return ids
+            return DroppedRows(rows, own_work).remove_from(ids, published_names(properties))
+
         if self.api.settings.read_back:
-            passed = functools.partial(self._confirmations.passed, state, sent)
             count = self._read_back.confirm(routes, passed)
         can_read = count is not None
         if count is None:
-            count = self._confirmations.confirm(state, sent)
+            count = rows.confirm(passed())
         first_waiting = self._confirmations.remember(log, state)
         if state.is_shared and not state.is_unread and routes_heartbeats(properties):
             self._heartbeat.beat(log.table, is_awaited=first_waiting is not None)

@@ -4,12 +4,16 @@ No transform reads an optional member of a JSON column, but ``EventRouter`` can 
 expression to a column to choose the topic. So the change event is saved in headers and routed three
 times: to its time, to its ``traceparent`` and finally to its real topic. After each of the first
 two, the "topic" is copied to a header, and the change event is restored.
+
+The connector of an ``Application`` drops a row that is not SENT, unless its name is that of an
+event or a command. Jobs are inserted as PENDING, so it also drops one that a later release adds.
 """
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 from pragmatic_ddd.application.inputs.timestamp import TIMESTAMP
+from pragmatic_ddd_cdc.own_service import OwnService
 
 _KAFKA = "org.apache.kafka.connect.transforms"
 _ROUTER = "io.debezium.transforms.outbox.EventRouter"
@@ -20,6 +24,7 @@ _DROP_HEADERS = f"{_KAFKA}.DropHeaders"
 _TO_VALUE = "io.debezium.transforms.HeaderToValue"
 _RENAME = f"{_KAFKA}.SetSchemaMetadata$Value"
 _REGEX_ROUTER = f"{_KAFKA}.RegexRouter"
+_FILTER = f"{_KAFKA}.Filter"
 # None of them drops an insert.
 TYPES = (
     *(_ROUTER, _INSERT_FIELD, _HEADER_FROM, _INSERT_HEADER),
@@ -47,8 +52,12 @@ _EXTRACTED = {
     "traceparent": ("headers", _TRACEPARENT, r'.*?[{ ]"traceparent": "'),
 }
 
-_Transform = tuple[str, dict[str, str]]
+_UNSENT_HEADER = "outbox-unsent"
+PUBLISHED_PATTERN = "predicates.published.pattern"
+# The beginnings of the other properties that decide which rows are dropped.
+DROP_PREFIXES = ("transforms.unsent_", "predicates.unsent_", "predicates.published.type")
 
+_Transform = tuple[str, dict[str, str]]
 
 # No event name contains a space.
 OTHER_TYPES = "other events"
@@ -65,6 +74,7 @@ def transform_properties(
     heartbeat_topic: str,
     extract_headers: bool,
     heartbeat_rows: bool = False,
+    service: OwnService | None = None,
 ) -> dict[str, str]:
     """Return the properties ``transforms*`` and ``predicates*``.
 
@@ -75,15 +85,28 @@ def transform_properties(
         heartbeat_topic: The topic of the records that stay unchanged.
         extract_headers: Whether to add ``ce_time`` and ``ce_traceparent``.
         heartbeat_rows: Whether to route rows of ``HEARTBEAT_TYPE`` to ``heartbeat_topic``.
+        service: The service whose local jobs are dropped, and whose events are marked.
     """
     extracted = list(_EXTRACTED) if extract_headers else []
-    chain = dict([*_attributes(source, extracted), *_message()])
+    constants = {"specversion": "1.0", "source": source}
+    if service is not None:
+        constants["storedfor"] = service.stored_for
+    chain = dict(_attributes(constants, extracted))
+    chain.update(_message() if service is None else _message_of_service(service))
     if heartbeat_rows:
         route = {"regex": _HEARTBEAT_ROUTE, "replacement": heartbeat_topic}
         chain["heartbeat"] = {"type": _REGEX_ROUTER} | route
     chain.update(_routes(topics, default_topic))
     patterns = {"heartbeat": regex_literal(heartbeat_topic)}
     patterns |= {name: _EXTRACTED[name][1] for name in extracted}
+    if service is not None:
+        patterns["unsent_row"] = "status:(?:PENDING|PROCESSING|FAILED)"
+        patterns["published"] = f"type:(?:{_any_of(service.published)})"
+        if service.commands:
+            patterns["command"] = f"type:(?:{_any_of(service.commands)})"
+        if service.foreign_topics:
+            patterns["foreign"] = _any_of(service.foreign_topics)
+            chain["unmark_foreign"] = _drop_header("ce_storedfor", "foreign")
     properties = {"transforms": ",".join(chain)}
     for name, options in chain.items():
         condition = {} if "predicate" in options else {"predicate": "heartbeat", "negate": "true"}
@@ -92,7 +115,17 @@ def transform_properties(
     for name, pattern in patterns.items():
         properties[f"predicates.{name}.type"] = f"{_KAFKA}.predicates.TopicNameMatches"
         properties[f"predicates.{name}.pattern"] = pattern
+    if service is not None:
+        properties["predicates"] += ",unsent_record"
+        properties["predicates.unsent_record.type"] = f"{_KAFKA}.predicates.HasHeaderKey"
+        properties["predicates.unsent_record.name"] = _UNSENT_HEADER
     return properties
+
+
+def published_names(properties: Mapping[str, str]) -> set[str]:
+    """Return the names that an application's connector with such properties never drops."""
+    choices = properties.get(PUBLISHED_PATTERN, "").removeprefix("type:(?:").removesuffix(")")
+    return {_unescaped(choice) for choice in choices.split("|") if choice}
 
 
 def routes_heartbeats(properties: Mapping[str, str]) -> bool:
@@ -130,11 +163,15 @@ def _unescaped(literal: str) -> str:
     return re.sub(r"\\x\{([0-9a-f]{1,5})\}", lambda found: chr(int(found[1], 16)), text)
 
 
-def _attributes(source: str, extracted: list[str]) -> Iterator[_Transform]:
+def _any_of(names: Iterable[str]) -> str:
+    return "|".join(regex_literal(name) for name in sorted(names))
+
+
+def _attributes(constants: Mapping[str, str], extracted: list[str]) -> Iterator[_Transform]:
     # InsertHeader would parse these values, and send 1.0 as 1.
-    for name, value in {"specversion": "1.0", "source": source}.items():
+    for name, value in constants.items():
         yield name, {"type": _INSERT_FIELD, "static.field": f"ce_{name}", "static.value": value}
-    yield "save", _to_headers(f"ce_specversion,ce_source,{_ENVELOPE}")
+    yield "save", _to_headers(",".join([*(f"ce_{name}" for name in constants), _ENVELOPE]))
     for name in extracted:
         column, syntax, before = _EXTRACTED[name]
         router = _router(column, f'(?s){before}({syntax})".*', "$1", "id:envelope")
@@ -142,10 +179,31 @@ def _attributes(source: str, extracted: list[str]) -> Iterator[_Transform]:
         is_found = {"predicate": name}
         yield f"{name}_field", {"type": _INSERT_FIELD, "topic.field": f"ce_{name}"} | is_found
         yield f"{name}_header", _to_headers(f"ce_{name}") | is_found
-        restore = {"headers": _ENVELOPE, "fields": _ENVELOPE, "operation": "copy"}
-        yield f"{name}_restore", {"type": _TO_VALUE} | restore
-        rename = {"type": _RENAME, "schema.name": "outbox.Envelope"}
-        yield f"{name}_rename", rename
+        yield from _restore(name)
+
+
+def _restore(name: str) -> Iterator[_Transform]:
+    restore = {"headers": _ENVELOPE, "fields": _ENVELOPE, "operation": "copy"}
+    yield f"{name}_restore", {"type": _TO_VALUE} | restore
+    yield f"{name}_rename", {"type": _RENAME, "schema.name": "outbox.Envelope"}
+
+
+def _message_of_service(service: OwnService) -> Iterator[_Transform]:
+    """A transform has only one predicate, so a header carries the status to the filter."""
+    router = _router("status", "(.*)", "status:$1", "id:envelope")
+    yield "unsent_find", router | {"table.field.event.payload": "event_index"}
+    header = {"header": _UNSENT_HEADER, "value.literal": "true", "predicate": "unsent_row"}
+    yield "unsent_header", {"type": _INSERT_HEADER} | header
+    yield from _restore("unsent")
+    yield from _message()
+    yield "unsent_keep", _drop_header(_UNSENT_HEADER, "published")
+    yield "unsent_drop", {"type": _FILTER, "predicate": "unsent_record"}
+    if service.commands:
+        yield "unmark_command", _drop_header("ce_storedfor", "command")
+
+
+def _drop_header(header: str, predicate: str) -> dict[str, str]:
+    return {"type": _DROP_HEADERS, "headers": header, "predicate": predicate}
 
 
 def _message() -> Iterator[_Transform]:
@@ -159,7 +217,7 @@ def _message() -> Iterator[_Transform]:
 
 def _routes(topics: Mapping[str, str], default_topic: str | None) -> Iterator[_Transform]:
     patterns = {
-        topic: "|".join(regex_literal(name) for name in sorted(topics) if topics[name] == topic)
+        topic: _any_of(name for name in topics if topics[name] == topic)
         for topic in sorted(set(topics.values()) - {default_topic})
     }
     if default_topic is not None:

@@ -17,7 +17,7 @@ _ONCE_STORED = "pause the subscriber, and cancel again once it has stored them"
 _ADVICE = {
     NotCancelled.RUNNING: "to end a call, run `pragmatic-ddd skip --subscriber NAME ID`",
     NotCancelled.PUBLISHING: "cancel again",
-    NotCancelled.IN_BROKER: _ONCE_STORED,
+    NotCancelled.IN_BROKER: "cancel them in that service",
     NotCancelled.CONNECTOR: _ONCE_STORED,
     NotCancelled.SHARED: f"omit --subscriber to cancel them for all, or {_ONCE_STORED}",
 }
@@ -72,8 +72,7 @@ def cancel(
     --since and --until refer to the job's timer or outbox row, not to the time at which it reached
     a subscriber.
 
-    A filter reports the jobs in the broker that were sent in the last day. If their consumers use
-    another database, that is all of them.
+    A filter does not select a command that was already sent to another service. Cancel it there.
 
     Without --app, a message counts as a job if it has no version, and its name is also its
     aggregate type. Pass --app if an unversioned aggregate has the name of one of its events, or
@@ -88,12 +87,12 @@ def cancel(
     Without --app, a cron tick looks like a recurring event, which a filter selects.
 
     If a relay holds the job, the command follows it into its deliveries, or cancels it when the
-    lease expires. It waits for at most 75 seconds. If the job is claimed by a worker, is in the
-    broker, or is needed by another subscriber, the command tries again, until none of these jobs
-    has moved for 3 seconds. It never ends a call.
+    lease expires. It waits for at most 75 seconds. If the job is claimed by a worker, waits
+    for change data capture, or is needed by another subscriber, the command tries again, until none
+    of these jobs has moved for 3 seconds. It never ends a call.
 
-    A failed or interrupted attempt to publish may have reached the broker. The command cancels such
-    a job and warns that it may still run.
+    A failed or interrupted attempt to publish may have reached the broker, or may still finish. The
+    command cancels such a job and warns that it may still run.
 
     --subscriber knows only the other durable subscribers in this database. Cancelling an outbox row
     also withholds it from all others.
@@ -150,7 +149,7 @@ def cancel(
     if report.in_doubt:
         print_remark(
             f"warning: an earlier attempt to publish {_listed(list(report.in_doubt))} was not "
-            "confirmed; a job that has reached a broker still runs"
+            "confirmed; if it has succeeded, the job still runs"
         )
     return FAILURE if is_refused or report.left else SUCCESS
 

@@ -66,7 +66,7 @@ def create(
 ) -> int:
     """Create missing topics and groups on the broker. Existing ones are never changed.
 
-    It creates the topics of the application's events. If the application has subscribers, it also
+    It creates the topics of the application's events. If a subscriber consumes a topic, it also
     creates `<group>-dead-letter`, the delay topic if a delay is set, and on RocketMQ the consumer
     group. If `cdc.connect-url` is set or `outbox.mode` is not `relay`, it adds the connector's
     topics, with one partition each. It does not connect to the database. In Python, call

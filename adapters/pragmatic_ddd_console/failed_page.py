@@ -42,9 +42,13 @@ class FailedPage:
             outbox=self.outbox.status(limit=_MAX_ROWS),
             subscribers=self.subscribers.readable(_MAX_ROWS),
             timers=(if_permitted(self._failing_timers) or [])[:_MAX_ROWS],
-            has_broker=self.app is not None and self.app.dead_letters is not None,
+            has_broker=self._has_broker_queue(),
             now=self.outbox.database_time(),
         )
+
+    def _has_broker_queue(self) -> bool:
+        app = self.app
+        return app is not None and app.internals.has_consumer() and app.dead_letters is not None
 
     def _failing_timers(self) -> list[TimerEntry]:
         if self.timers is None:

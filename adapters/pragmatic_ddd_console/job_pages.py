@@ -48,7 +48,7 @@ _RESULTS = {
     "cancelled": _Result("Cancelled the job.", is_success=True),
     "in_doubt": _Result(
         "Cancelled the job, but an earlier attempt to publish it was not confirmed. If that "
-        "attempt has reached the broker, the job still runs.",
+        "attempt has succeeded, the job still runs.",
         is_success=False,
     ),
     **{

@@ -25,6 +25,7 @@ from pragmatic_ddd_sqlalchemy.operations import (
 )
 from pragmatic_ddd_sqlalchemy.operations.activity import handled_activity
 from pragmatic_ddd_sqlalchemy.operations.history.correlation import find_chain
+from pragmatic_ddd_sqlalchemy.operations.status import recorded_destination
 
 _WINDOWS = {
     "5min": dt.timedelta(minutes=5),
@@ -60,7 +61,9 @@ class OutboxPages:
         status = self.operations.status(limit=5)
         subscribers = self.subscribers.readable(1)
         timers = None if self.timers is None else if_permitted(self.timers.backlog)
-        destination = None if self.app is None else self.app.internals.compare_destination()
+        destination = None
+        if self.app is not None and recorded_destination(self.app.store) is not None:
+            destination = self.app.internals.compare_destination()
         shows_sent = visit.choice("chart", ["sent"]) is not None
         intervals = self._activity(_WINDOWS[window], [] if shows_sent else subscribers or [])
         return visit.render(

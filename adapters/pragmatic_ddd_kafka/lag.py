@@ -10,7 +10,7 @@ from pragmatic_ddd_kafka.topic_reader import TopicReader
 
 def lag_of(reader: TopicReader, auto_offset_reset: str) -> ConsumerLag:
     """Return the lag of the reader's group on its topic, or raise ``KafkaException``."""
-    unread = _uncommitted(reader, auto_offset_reset)
+    unread = uncommitted(reader, auto_offset_reset)
     try:
         first = reader.first_records({number: offsets.start for number, offsets in unread.items()})
     except KafkaException as error:
@@ -27,7 +27,7 @@ def lag_of(reader: TopicReader, auto_offset_reset: str) -> ConsumerLag:
     )
 
 
-def _uncommitted(reader: TopicReader, auto_offset_reset: str) -> dict[int, range]:
+def uncommitted(reader: TopicReader, auto_offset_reset: str) -> dict[int, range]:
     """Return the offsets that the group has yet to read, for each partition that has any."""
     if not (retained := reader.offsets()):
         return {}

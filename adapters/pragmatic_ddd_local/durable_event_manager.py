@@ -30,7 +30,6 @@ class DurableEventManager(EventManagerBase):
 
     Attributes:
         passes_claims: Whether the delivery store may mark outbox rows as sent; see ``OutboxClaim``.
-        local_group: The group of the subscribers, which is the destination of an outbox.
     """
 
     intake: IIntake
@@ -38,7 +37,6 @@ class DurableEventManager(EventManagerBase):
     metrics: IEventMetrics
     longest_call: dt.timedelta
     passes_claims: bool = False
-    local_group: str | None = None
     side_by_side: int = attrs.field(default=1, init=False)
     publishes_runs: bool = attrs.field(default=True, init=False)
     _registry: SubscriberRegistry = attrs.field(factory=SubscriberRegistry, init=False)
@@ -101,4 +99,4 @@ class DurableEventManager(EventManagerBase):
 
     def _from_outbox(self, message: OutboxMessage) -> ReceivedEvent:
         claim = current_claims.get().get(message.message_id) if self.passes_claims else None
-        return ReceivedEvent(message=message, outbox_claim=claim)
+        return ReceivedEvent(message=message, is_from_outbox=True, outbox_claim=claim)

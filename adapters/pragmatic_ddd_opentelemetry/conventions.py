@@ -31,7 +31,8 @@ def process_span(manager: object, subscriber: str, event: DomainEvent) -> SpanDe
 
 def batch_span(manager: object, subscriber: str, events: Sequence[DomainEvent]) -> SpanDescription:
     """Describe one call of a durable subscriber, with the attributes that its events share."""
-    first, *others = spans = [process_span(manager, subscriber, event) for event in events]
+    source = manager if current_attempt.get().topic else None  # a local job uses no broker
+    first, *others = spans = [process_span(source, subscriber, event) for event in events]
     if not others:
         return first
     attributes = {

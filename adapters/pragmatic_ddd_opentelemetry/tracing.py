@@ -43,7 +43,8 @@ class Tracing:
 
     A ``send`` span in a pipelined batch lasts as long as the batch. A ``process`` span includes the
     commit but not the ``condition``, and exists even for a duplicate that an inbox drops. An event
-    that is published without the outbox has no trace headers and no ``send`` span.
+    that is published without the outbox has no trace headers and no ``send`` span. With a broker, a
+    local job has no ``send`` span either, and its ``process`` span is like one without a broker.
 
     An event with a malformed ``traceparent`` starts new traces, and a ``tracestate`` of more than
     4,096 characters is dropped. A batch links to at most ``OTEL_SPAN_LINK_COUNT_LIMIT`` contexts.

@@ -106,7 +106,7 @@ class Instruments:
         )
         self.discarded = counter(
             "events_discarded",
-            "Messages without a bound queue, dropped because rabbitmq.unroutable is discard.",
+            "Events that RabbitMQ discarded, because no queue was bound for them.",
             ["event_type"],
         )
         self.cdc_skipped = counter(

@@ -393,7 +393,7 @@ def _service(
     """Run a service whose durable subscriber is the desk."""
     router = Router()
 
-    @router.subscriber("desk")
+    @router.subscriber("desk", topic=broker.topic)
     def handle(event: ParcelSent) -> None:
         desk.handle(event)
 

@@ -64,7 +64,8 @@ class ManualTimers:
         """Fire the first timer, which must be due, and the due ones of its kind."""
         __tracebackhide__ = True
         (first,) = self._first()
-        fire = self._setup.firing({"relay", "consume"}, deliveries).fire
+        # The test's clock says nothing about the age of an outbox row.
+        fire = self._setup.firing({"relay", "consume"}, deliveries, waits_for_outbox=False).fire
         result = self._transactions.write(functools.partial(fire, kind=TimerKind(first["kind"])))
         failed = result.failed if result else [first["message_id"]]
         if failed:

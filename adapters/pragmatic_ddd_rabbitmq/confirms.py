@@ -199,7 +199,7 @@ class Confirms:
 def _unroutable(message: OutgoingMessage, reason: str) -> UnroutableError:
     return UnroutableError(
         f"returned, {reason}: no queue is bound to exchange {message.exchange!r} for routing key "
-        f"{message.routing_key!r}; subscribe to it, or bind a queue"
+        f"{message.routing_key!r}; start the service that subscribes to it, or bind a queue"
     )
 
 

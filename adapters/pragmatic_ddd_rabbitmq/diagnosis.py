@@ -56,7 +56,7 @@ def diagnose(
 ) -> list[Finding]:
     """Return the problems of the broker, of these exchanges and of the group's queues."""
     try:
-        with _connected(config) as link:
+        with connected(config) as link:
             channel = link.channel
             findings = list(_exchanges(channel, config, topics, has_subscribers=has_subscribers))
             if config.consumer_group is not None:
@@ -77,7 +77,7 @@ def consumer_lag(config: RabbitMqConfig) -> list[ConsumerLag]:
     if config.consumer_group is None:
         return lags
     try:
-        with _connected(config) as link:
+        with connected(config) as link:
             for queue in config.topology_of(config.consumer_group).queues:
                 with contextlib.suppress(NotFound), spare_channel(link.channel) as spare:
                     _, count, consumers = spare.queue_declare(queue, passive=True)
@@ -90,7 +90,8 @@ def consumer_lag(config: RabbitMqConfig) -> list[ConsumerLag]:
 
 
 @contextlib.contextmanager
-def _connected(config: RabbitMqConfig) -> Iterator[BrokerLink]:
+def connected(config: RabbitMqConfig) -> Iterator[BrokerLink]:
+    """Connect for the duration of the block, whose requests share one timeout."""
     deadline = time.monotonic() + config.connect_timeout.total_seconds()
     link = Connector.of(config).connect("doctor", deadline)
     deadline += config.confirm_timeout.total_seconds()

@@ -3,7 +3,8 @@
 ::
 
     RejectedMessageError   EventRejectedError        invalid message; not delivered
-    UndeliverableError     EventPublishError         no queue, exchange or permission; not delivered
+    UndeliverableError     EventPublishError         no exchange or permission; not delivered
+    UnroutableError        PartitionUnavailableError no bound queue; not delivered
     NotConnectedError      BrokerUnavailableError    in-flight messages may have been delivered
     NotConfirmedError      EventUnconfirmedError     may have been delivered
 
@@ -20,6 +21,7 @@ from pragmatic_ddd.errors import (
     EventRejectedError,
     EventUnconfirmedError,
     InfrastructureError,
+    PartitionUnavailableError,
 )
 
 CONTENT_TOO_LARGE: Final = 311
@@ -131,6 +133,8 @@ def translated(error: SendError, event_id: str, topic: str) -> EventPublishError
     """Translate a send error to the error that ``IStoredEventPublisher`` specifies."""
     if isinstance(error, RejectedMessageError):
         return EventRejectedError(event_id, topic, str(error))
+    if isinstance(error, UnroutableError):  # only its aggregate waits, without using attempts
+        return PartitionUnavailableError(event_id, topic, str(error))
     if isinstance(error, UndeliverableError):
         return EventPublishError(event_id, topic, str(error))
     if isinstance(error, NotConnectedError):

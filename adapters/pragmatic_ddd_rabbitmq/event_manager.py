@@ -12,12 +12,14 @@ from pragmatic_ddd.application.consumer.engine import ConsumerEngine
 from pragmatic_ddd.application.diagnosis import Finding
 from pragmatic_ddd.application.events import EVERYBODY, Addressee
 from pragmatic_ddd.application.events.broker import ConfiguredEventManager
+from pragmatic_ddd.application.events.positions import Unsubscribes
 from pragmatic_ddd.application.health import ComponentHealth, least_healthy
 from pragmatic_ddd.application.inputs.arguments import implements, of_type
 from pragmatic_ddd.application.payloads import body_of
 from pragmatic_ddd.errors import ConfigurationError, EventPublishError, EventRejectedError
 from pragmatic_ddd.ports.consumer import ConsumerLag
 from pragmatic_ddd.ports.events import Durability, ITopicResolver, Receipt
+from pragmatic_ddd.ports.message_headers import STORED_FOR
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd.ports.serialization import IEventSerializer
 from pragmatic_ddd_rabbitmq.client import Connector
@@ -43,27 +45,28 @@ from pragmatic_ddd_rabbitmq.topology import (
     declare_topic_exchange,
 )
 from pragmatic_ddd_rabbitmq.transport import AmqpChannel
+from pragmatic_ddd_rabbitmq.unbinding import unbind
 from pragmatic_ddd_rabbitmq.unroutable import UnroutableEvents
 
 _misuse = MisuseLog(__name__)
 
 
 @attrs.define(eq=False)
-class RabbitMqEventManager(ConfiguredEventManager):
+class RabbitMqEventManager(ConfiguredEventManager, Unsubscribes):
     """Publishes events to RabbitMQ and delivers received events to subscribers.
 
     A topic is a topic exchange, and the event type is the routing key. Each event is a persistent
-    message that is confirmed when every bound queue has accepted it. Publishing fails if no queue
-    is bound, unless ``unroutable`` is ``discard``. Each consumer group has its own queues, with one
-    active consumer per queue. Events of one aggregate are handled in order; a retry delays only
-    that aggregate.
+    message that is confirmed when every bound queue has accepted it. Each consumer group has its
+    own queues, with one active consumer per queue. Events of one aggregate are handled in order;
+    a retry delays only that aggregate.
 
     Start it in the process that uses it, never before a fork. All processes of a consumer group
     must subscribe to the same events, because a process ignores events without a subscriber.
 
-    Even with ``discard``, an event fails if its exchange is missing, if it is addressed to a
-    subscriber, or if the publishing service subscribes to its type. When you wire a publisher by
-    hand, pass those types to ``expect_subscribers``.
+    An event that no queue is bound for is discarded. A message instead waits in the outbox, without
+    using attempts, if it is a ``Job``, if it is addressed to a subscriber, or if the publishing
+    service consumes its type from the broker. When you wire a publisher by hand, pass those types
+    to ``expect_subscribers``.
 
     The retries of hand-wired subscribers wait in the process, and stall the queue if they fill
     ``rabbitmq.prefetch``. If an event with its retries exceeds the broker's ``consumer_timeout``
@@ -88,11 +91,7 @@ class RabbitMqEventManager(ConfiguredEventManager):
     _engine: ConsumerEngine[ReceivedMessage] | None = attrs.field(default=None, init=False)
     _own_exchanges: frozenset[str] = attrs.field(factory=frozenset, init=False)
     _expected: frozenset[str] = attrs.field(factory=frozenset, init=False)
-    _unroutable: UnroutableEvents = attrs.field(init=False)
-
-    def __attrs_post_init__(self) -> None:
-        super().__attrs_post_init__()
-        self._unroutable = UnroutableEvents(policy=self.config.unroutable, metrics=self.metrics)
+    _unroutable: UnroutableEvents = attrs.field(factory=UnroutableEvents, init=False)
 
     @property
     def longest_call(self) -> dt.timedelta:
@@ -123,7 +122,7 @@ class RabbitMqEventManager(ConfiguredEventManager):
                 results[number] = error
         sent = self._sent(list(ready.values()))
         for (number, outgoing_message), result in zip(ready.items(), sent, strict=True):
-            results[number] = self._result(outgoing_message, result, EVERYBODY)
+            results[number] = self._result(messages[number], outgoing_message, result, EVERYBODY)
         return [results[number] for number in range(len(messages))]
 
     @property
@@ -165,12 +164,16 @@ class RabbitMqEventManager(ConfiguredEventManager):
         """
         self._expected = frozenset(event_types)
 
+    def _unsubscribe_from(self, topic: str, names: Collection[str], *, is_unused: bool) -> None:
+        del is_unused
+        unbind(self.config, [Binding(topic, name) for name in names])
+
     def _checked_topic(self, topic: str) -> str:
         return checked_exchange(topic)
 
     def _send(self, message: OutboxMessage, topic: str, addressee: Addressee) -> Receipt:
         sent = self._outgoing(message, topic, addressee)
-        result = self._result(sent, self._sent([sent])[0], addressee)
+        result = self._result(message, sent, self._sent([sent])[0], addressee)
         if isinstance(result, Exception):
             raise result
         return result
@@ -231,17 +234,26 @@ class RabbitMqEventManager(ConfiguredEventManager):
             return [error] * len(messages)
 
     def _result(
-        self, message: OutgoingMessage, result: Confirmation | SendError, addressee: Addressee
+        self,
+        message: OutboxMessage,
+        sent: OutgoingMessage,
+        result: Confirmation | SendError,
+        addressee: Addressee,
     ) -> Receipt | EventPublishError:
-        """Translate a result. An event with a known subscriber is never discarded."""
-        if (
-            isinstance(result, UnroutableError)
-            and addressee.subscriber is None
-            and message.routing_key not in self._names
-            and message.routing_key not in self._expected
-        ):
-            return self._unroutable.result(message, result)
-        return _receipt_or_error(message, result)
+        if isinstance(result, UnroutableError) and not self._has_receiver(message, addressee):
+            return self._unroutable.discard(message.event_type, sent.exchange, self.metrics)
+        return _receipt_or_error(sent, result)
+
+    def _has_receiver(self, message: OutboxMessage, addressee: Addressee) -> bool:
+        """Return whether a message is meant for a consumer, which may not have bound its queue."""
+        name = message.event_type
+        is_consumed = name in self._names or name in self._expected
+        return (
+            addressee.subscriber is not None
+            # With that header, the service's own subscribers get it from the outbox.
+            or (is_consumed and STORED_FOR not in message.headers)
+            or self._unroutable.may_be_command(message, self.serializer)
+        )
 
     def _prepare_exchange(self, channel: AmqpChannel, exchange: str) -> None:
         """Declare a topic exchange. The consumer declares the group's own exchanges."""

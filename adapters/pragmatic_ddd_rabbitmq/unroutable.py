@@ -1,50 +1,52 @@
-"""The setting ``rabbitmq.unroutable``: the result of an event that no queue is bound for."""
+"""Decides the result of a message that no queue is bound for: an event is discarded."""
 
 import attrs
 
-from pragmatic_ddd._misuse import MisuseLog
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.application.metrics import report_discarded
-from pragmatic_ddd.errors import EventPublishError
+from pragmatic_ddd.application.payloads import body_of
+from pragmatic_ddd.domain import Job
+from pragmatic_ddd.errors import PragmaticError
 from pragmatic_ddd.ports.events import Receipt
 from pragmatic_ddd.ports.metrics import IEventMetrics
-from pragmatic_ddd_rabbitmq.config import DISCARD
-from pragmatic_ddd_rabbitmq.errors import UnroutableError
-from pragmatic_ddd_rabbitmq.messages import OutgoingMessage
+from pragmatic_ddd.ports.outbox_message import OutboxMessage
+from pragmatic_ddd.ports.serialization import IEventSerializer
+from pragmatic_ddd.ports.timers import TICK_AGGREGATE_TYPE
 
-_misuse = MisuseLog(__name__)
+_logger = get_logger(__name__)
 
 
-@attrs.define(eq=False, kw_only=True)
+@attrs.define(eq=False)
 class UnroutableEvents:
-    """Fails or discards unroutable events. Thread-safe.
+    """Tells commands from events, and counts the discarded events. Thread-safe."""
 
-    Attributes:
-        policy: The value of ``rabbitmq.unroutable``.
-        metrics: Counts the discarded events.
-    """
+    _is_job: dict[str, bool] = attrs.field(factory=dict, init=False)
+    _logged: set[str] = attrs.field(factory=set, init=False)
 
-    policy: str
-    metrics: IEventMetrics
-    _misuse: MisuseLog = attrs.field(factory=_misuse.scoped, init=False, repr=False)
+    def may_be_command(self, message: OutboxMessage, serializer: IEventSerializer) -> bool:
+        """Return whether a message is a job, which must wait for the service that runs it."""
+        name = message.event_type
+        if name not in self._is_job:
+            try:
+                event = serializer.deserialize(
+                    body_of(message), event_type=name, event_version=message.event_version
+                )
+            except PragmaticError:  # a newer release wrote it, so only its row shows what it is
+                return message.aggregate_type in (name, TICK_AGGREGATE_TYPE)
+            self._is_job[name] = isinstance(event, Job)
+        return self._is_job[name]
 
-    def result(
-        self, message: OutgoingMessage, error: UnroutableError
-    ) -> Receipt | EventPublishError:
-        """Return a receipt if the event is discarded, and otherwise the error to report."""
-        if self.policy != DISCARD:
-            reason = f"{error}, or set rabbitmq.unroutable = {DISCARD} if it needs no subscriber"
-            failure = EventPublishError(message.message_id, message.exchange, reason)
-            failure.__cause__ = error
-            return failure
-        event_type = message.routing_key
-        report_discarded(self.metrics, event_type)
-        self._misuse.once("unroutable-discarded", event_type).warn(
-            "discarding %s events, because no queue is bound to exchange %s for them "
-            "(rabbitmq.unroutable = discard); this is logged once per type",
-            event_type,
-            message.exchange,
-        )
+    def discard(self, event_type: str, exchange: str, metrics: IEventMetrics) -> Receipt:
+        """Return the receipt of a discarded event."""
+        report_discarded(metrics, event_type)
+        if event_type not in self._logged:
+            self._logged.add(event_type)
+            _logger.info(
+                "no queue is bound to exchange %s for %s, so RabbitMQ discards these events; "
+                "this is logged once per type",
+                exchange,
+                event_type,
+            )
         return Receipt(
-            f"discarded: no queue is bound to exchange {message.exchange} for routing key "
-            f"{event_type}"
+            f"discarded: no queue is bound to exchange {exchange} for routing key {event_type}"
         )

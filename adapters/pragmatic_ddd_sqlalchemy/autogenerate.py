@@ -32,6 +32,7 @@ from sqlalchemy.dialects import mysql
 
 from pragmatic_ddd_sqlalchemy.backends.selection import columns_of
 from pragmatic_ddd_sqlalchemy.column_types.exact_decimal import exact_type_of
+from pragmatic_ddd_sqlalchemy.durable.tables import FIRST_TIMER_MESSAGE_INDEX, TIMER_MESSAGE_INDEX
 from pragmatic_ddd_sqlalchemy.instrumentation.methods import wrap_method
 from pragmatic_ddd_sqlalchemy.primitives.outbox_indexes import (
     AGGREGATE_INDEX,
@@ -246,7 +247,7 @@ def _outbox_for(context: AutogenContext, table: sa.Table) -> sa.Table | None:
     return None
 
 
-def _is_kept(live: object) -> bool:
+def _is_kept(context: AutogenContext, live: object) -> bool:
     """Return whether the library needs a reflected object that the target metadata lacks."""
     if not isinstance(live, sa.Table | sa.Column | sa.Index | sa.UniqueConstraint):
         return False
@@ -259,9 +260,11 @@ def _is_kept(live: object) -> bool:
     # The metadata has a copy of the table, or a model that maps a part of it.
     if isinstance(live, sa.Column):
         return live.name in definition.c or (_is_outbox(definition) and live.name in GENERATED)
-    if _is_outbox(definition) and live.name == index_name(table, AGGREGATE_INDEX):
-        return True
-    return any(
+    if live.name == FIRST_TIMER_MESSAGE_INDEX:  # it goes only if the revision replaces it
+        defined = {str(index.name) for target in context.sorted_tables for index in target.indexes}
+        return TIMER_MESSAGE_INDEX not in defined
+    is_optional = _is_outbox(definition) and live.name == index_name(table, AGGREGATE_INDEX)
+    return is_optional or any(
         live.name == str(index.name).replace(definition.name, table.name, 1)
         for index in _indexes_of(definition)
     )
@@ -343,7 +346,7 @@ def _filter_object(  # noqa: PLR0917  # Alembic's signature
     if not run_filters(context, object_, name, type_, reflected, compare_to):
         return False
     is_removed = reflected and compare_to is None
-    return not (is_removed and _is_kept(object_))
+    return not (is_removed and _is_kept(context, object_))
 
 
 # Only env.py can pass include_object. Removing the operations afterwards would be too late,

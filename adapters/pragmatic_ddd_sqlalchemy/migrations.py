@@ -1,7 +1,7 @@
-"""Creates and drops the library's tables in an Alembic revision.
+"""Creates, upgrades and drops the library's tables in an Alembic revision.
 
-A name stands for the same table in every release, so an old revision keeps its meaning. If a table
-ever has to change, its first definition must stay here, and the change needs its own function.
+A name stands for the same table in every release, so an old revision keeps its meaning. A change to
+a table has its own function, such as ``upgrade_to_format_10``.
 """
 
 from collections.abc import Sequence
@@ -12,15 +12,26 @@ from alembic import op
 import pragmatic_ddd_sqlalchemy.autogenerate  # noqa: F401  # or it would report false differences
 from pragmatic_ddd_sqlalchemy.table_catalog import all_tables
 from pragmatic_ddd_sqlalchemy.tables import creation_ddl, dialect_named
+from pragmatic_ddd_sqlalchemy.upgrade import LiveTables, upgrade_statements
 
-__all__ = ["create_tables", "drop_tables"]
+__all__ = ["create_tables", "drop_tables", "upgrade_to_format_10"]
+
+_OF_FORMAT_9 = (
+    "durable_subscription",
+    "durable_queue",
+    "durable_delivery",
+    "durable_timer",
+    "durable_saga",
+)
+_ADDED_IN_FORMAT_10 = ("outbox_destination", "outbox_format")
 
 
 def create_tables(*names: str, schema: str | None = None) -> None:
     """Create library tables and their indexes. Call it in the ``upgrade`` of an Alembic revision.
 
-    Every later release creates the same tables for the same names. Constraints follow the naming
-    convention of ``target_metadata``, as with ``op.create_table``.
+    Every later release creates the same tables for the same names, so call
+    ``upgrade_to_format_10`` afterwards. Constraints follow the naming convention of
+    ``target_metadata``, as with ``op.create_table``.
 
     Args:
         *names: The default names of the tables, such as ``outbox_message``.
@@ -35,6 +46,33 @@ def create_tables(*names: str, schema: str | None = None) -> None:
     for table in _tables_named(names, schema):
         for statement in creation_ddl(table, dialect):
             op.execute(statement)
+
+
+def upgrade_to_format_10(*, schema: str | None = None) -> None:
+    """Change the library's tables to stored format 10. Call it in the ``upgrade`` of a revision.
+
+    It creates ``outbox_destination``, ``outbox_format`` and the five tables of subscribers, timers
+    and sagas if they are missing, and alters those of an earlier format. It skips what is already
+    done. With ``alembic upgrade --sql``, it assumes the five tables of ``create_tables``.
+
+    It changes no rows. If the service has run with an earlier format, stop it first, and run
+    ``pragmatic-ddd migrate`` afterwards.
+
+    Args:
+        schema: See ``create_tables``.
+
+    Raises:
+        ValueError: The database is not supported. Nothing was changed.
+    """
+    context = op.get_context()
+    dialect = dialect_named(context.dialect.name)
+    tables = _tables_named((*_OF_FORMAT_9, *_ADDED_IN_FORMAT_10), schema, is_first=False)
+    if context.as_sql:
+        live = LiveTables.assumed(_tables_named(_OF_FORMAT_9, schema))
+    else:
+        live = LiveTables.read(op.get_bind(), tables)
+    for statement in upgrade_statements(tables, live, dialect):
+        op.execute(statement)
 
 
 def drop_tables(*names: str, schema: str | None = None) -> None:
@@ -52,9 +90,11 @@ def drop_tables(*names: str, schema: str | None = None) -> None:
         op.drop_table(table.name, schema=schema)
 
 
-def _tables_named(names: Sequence[object], schema: str | None) -> list[sa.Table]:
+def _tables_named(
+    names: Sequence[object], schema: str | None, *, is_first: bool = True
+) -> list[sa.Table]:
     # New definitions: by the time an old revision runs, the target may have lost the tables.
-    known = all_tables(schema)
+    known = all_tables(schema, is_first=is_first)
     expected = f"expected one or more of {', '.join(sorted(known))}"
     if not names:
         raise ValueError(f"no table name was given: {expected}")
@@ -69,7 +109,8 @@ def _tables_named(names: Sequence[object], schema: str | None) -> list[sa.Table]
         if names.count(name) > 1:
             raise ValueError(f"table {name!r} is named more than once")
         target = _target_metadata_of(known[name])
-        tables.append(known[name] if target is None else all_tables(schema, target)[name])
+        defined = known if target is None else all_tables(schema, target, is_first=is_first)
+        tables.append(defined[name])
     return tables
 
 

@@ -24,6 +24,7 @@ from pragmatic_ddd_sqlalchemy.tables import (
     ERASED,
     MAX_ERROR_LENGTH,
     MAX_KEY_LENGTH,
+    MAX_RECEIPT_LENGTH,
     MAX_TOKEN_LENGTH,
     UNCONFIRMED_AT,
 )
@@ -184,6 +185,15 @@ def entry_of(row: Row) -> OutboxEntry:
 def fence_of(claimed: ClaimedMessage) -> dict[str, object]:
     """Return the row id and claim token that fence an update."""
     return {"id": claimed.id, "claim_token": claimed.claim_token}
+
+
+def sent_row_of(claimed: ClaimedMessage, receipt: str) -> dict[str, object]:
+    """Return the parameters that mark a claimed row as sent."""
+    return {
+        "id": claimed.id,
+        "claim_token": claimed.claim_token,
+        "receipt": truncated(receipt, MAX_RECEIPT_LENGTH),
+    }
 
 
 def failure_of(failed: FailedTry) -> dict[str, object]:

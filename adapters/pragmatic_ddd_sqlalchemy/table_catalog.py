@@ -8,6 +8,7 @@ import sqlalchemy as sa
 from pragmatic_ddd_sqlalchemy.durable.tables import (
     burst_table,
     durable_tables,
+    first_durable_tables,
     rate_limit_table,
     read_model_table,
 )
@@ -62,10 +63,17 @@ def define_tables(metadata: sa.MetaData, *, optional: Iterable[str] = ()) -> Non
         _OPTIONAL[name](metadata)
 
 
-def all_tables(schema: str | None, target: sa.MetaData | None = None) -> dict[str, sa.Table]:
-    """Return new definitions of all tables by name, with the naming convention of ``target``."""
+def all_tables(
+    schema: str | None, target: sa.MetaData | None = None, *, is_first: bool = False
+) -> dict[str, sa.Table]:
+    """Return new definitions of all tables by name, with the naming convention of ``target``.
+
+    With ``is_first``, a table that has changed has its first definition.
+    """
     convention = None if target is None else target.naming_convention
     metadata = sa.MetaData(schema=schema, naming_convention=convention)
+    if is_first:
+        first_durable_tables(metadata)
     define_tables(metadata, optional=_OPTIONAL)
     return {table.name: table for table in metadata.tables.values()}
 
@@ -87,4 +95,4 @@ def definition_of(live: sa.Table) -> sa.Table | None:
 
 @functools.cache
 def _default_tables() -> tuple[sa.Table, ...]:
-    return tuple(all_tables(None).values())
+    return (*all_tables(None).values(), *first_durable_tables(sa.MetaData()))

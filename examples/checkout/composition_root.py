@@ -13,8 +13,6 @@ from examples.checkout.orders.infrastructure.order_repository import SqlAlchemyO
 from examples.checkout.settings import Settings
 from pragmatic_ddd_app import Application
 
-ROUTERS = {"orders": subscribers.router, "payments": payments.router, "shipping": shipping.router}
-
 
 def create_app(settings: Settings | None = None) -> Application[AsyncEngine]:
     """Return the application, without starting it. Settings default to the environment."""
@@ -25,21 +23,32 @@ def create_app(settings: Settings | None = None) -> Application[AsyncEngine]:
     container.register(PaymentTerms, instance=PaymentTerms(settings.payment_timeout))
     has_one_writer = settings.database_url.startswith("sqlite")
     pool = {} if has_one_writer else {"pool_size": 12}  # eight handlers, and some requests
+    routers = {
+        "orders": subscribers.router,  # for its own events, which need no topic
+        "payments": payments.create_router(settings.topic),
+        "shipping": shipping.create_router(settings.topic),
+    }
     app = Application.service(
         settings.application_name,
         create_async_engine(settings.database_url, **pool),
         metadata=metadata,
+        # The services share a topic, so each knows all events, and ignores some without a warning.
         events=[contracts.ContractEvent, domain.OrderEvent, domain.PaymentOverdue],
         broker=settings.broker_url,
         topic=settings.topic if settings.broker_url else None,
         roles=settings.roles,
         container=container,
-        routers=[router for name, router in ROUTERS.items() if settings.runs(name)],
+        routers=[router for name, router in routers.items() if settings.runs(name)],
     )
     if settings.runs("orders"):
+        replies = (
+            contracts.PaymentReceived,
+            contracts.ShipmentDispatched,
+            contracts.ShipmentRejected,
+        )
         app.saga(
             domain.Checkout,
-            topic={domain.PaymentOverdue: None},  # a timeout comes from no topic
+            topic=dict.fromkeys(replies, settings.topic),  # its other events are the service's own
             concurrency=1 if has_one_writer else 4,
         )
     return app

@@ -21,8 +21,6 @@ from examples.checkout.database import Base
 from pragmatic_ddd_app import AggregateRoot, AsyncUnitOfWork, Router, Versioned
 from pragmatic_ddd_sqlalchemy import EnumValueType
 
-router = Router()
-
 
 class PaymentStatus(enum.StrEnum):
     OPEN = "open"
@@ -70,13 +68,19 @@ async def record_payment(order_id: str, work: AsyncUnitOfWork) -> PaymentStatus:
     return payment.status
 
 
-# Both handlers have one name, so that a checkout's failure cannot overtake its request.
-@router.subscriber("payments")
 async def open_payment(event: PaymentRequested, work: AsyncUnitOfWork) -> None:
     work.add(Payment(id=event.aggregate_id, amount=event.amount, currency=event.currency))
 
 
-@router.subscriber("payments")
 async def cancel_payment(event: CheckoutFailed, work: AsyncUnitOfWork) -> None:
     payment = await work.get(Payment, event.aggregate_id)
     payment.cancel()
+
+
+def create_router(topic: str) -> Router:
+    """Subscribe to the orders service's events, which arrive on this topic."""
+    router = Router()
+    # Both handlers have one name, so that a checkout's failure cannot overtake its request.
+    router.subscriber("payments", topic=topic)(open_payment)
+    router.subscriber("payments", topic=topic)(cancel_payment)
+    return router

@@ -7,8 +7,6 @@ from examples.checkout.contracts import ShipmentDispatched, ShipmentRejected, Sh
 from examples.checkout.database import Base
 from pragmatic_ddd_app import AggregateRoot, AsyncUnitOfWork, Router, Versioned
 
-router = Router()
-
 
 class Shipment(Base, Versioned, AggregateRoot, name="shop.shipment"):
     __tablename__ = "shop_shipment"
@@ -26,8 +24,14 @@ class Shipment(Base, Versioned, AggregateRoot, name="shop.shipment"):
             self.collect_event(ShipmentDispatched(aggregate_id=self.id, tracking_code=code))
 
 
-@router.subscriber("shipping")
 async def ship(event: ShipmentRequested, work: AsyncUnitOfWork) -> None:
     shipment = Shipment(id=event.aggregate_id, address=event.address)
     shipment.dispatch()
     work.add(shipment)
+
+
+def create_router(topic: str) -> Router:
+    """Subscribe to the orders service's requests, which arrive on this topic."""
+    router = Router()
+    router.subscriber("shipping", topic=topic)(ship)
+    return router

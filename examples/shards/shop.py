@@ -1,4 +1,4 @@
-"""The sharded service. Every shard runs this code, with its own database, name and topic."""
+"""The sharded service. Every shard runs this code, with its own database."""
 
 import datetime as dt
 import os
@@ -79,14 +79,14 @@ def remind(event: CartAbandoned, work: IUnitOfWork) -> None:
 
 def create_shard(shard: str) -> Application[sa.Engine]:
     """Create a shard's application. It only writes, until `pragmatic-ddd run` makes it a worker."""
-    name = f"{settings.SHOP}-{shard}"  # also the consumer group
     return Application.service(
-        name,
+        settings.SHOP,
         sa.create_engine(settings.SHARD_URLS[shard], pool_pre_ping=True),
         metadata=Base.metadata,
+        events=[ItemAdded, CartAbandoned],
         routers=[router],
         broker=settings.BROKER_URL,
-        topic=name,
+        topic=settings.SHOP,
         roles="write",
     )
 

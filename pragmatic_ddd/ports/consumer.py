@@ -57,13 +57,16 @@ class ReceivedEvent:
         topic: The topic that it came from, or an empty string if unknown.
         has_stable_aggregate_id: False if a decoder generates another one for each copy of the
             message.
-        outbox_claim: Without a broker, the claim on its outbox row. Broker adapters leave it unset.
+        is_from_outbox: Whether it comes from the service's own outbox. Broker adapters leave this
+            and ``outbox_claim`` unset.
+        outbox_claim: The claim on its outbox row, which is marked as sent in the same commit.
     """
 
     message: OutboxMessage
     addressee: Addressee = EVERYBODY
     topic: str = ""
     has_stable_aggregate_id: bool = True
+    is_from_outbox: bool = attrs.field(default=False, eq=False, repr=False)
     outbox_claim: OutboxClaim | None = attrs.field(default=None, eq=False, repr=False)
 
 

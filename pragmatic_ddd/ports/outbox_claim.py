@@ -1,7 +1,7 @@
 """Lets a delivery store mark an outbox row as sent, in the commit that stores its event (ADR 0036).
 
-The eager publisher offers its claims in ``current_claims``. Without a broker, the event manager
-passes them to the store with the events. A store may ignore them.
+With a broker, the sender passes each confirmed event to the store with its claim. Without one, the
+eager publisher offers its claims in ``current_claims``, and the event manager passes them on.
 """
 
 from collections.abc import Mapping
@@ -22,11 +22,13 @@ class OutboxClaim:
 
     Attributes:
         claimed: The row and its claim token.
+        receipt: The text for the row.
         may_be_marked: Set before the store tries to mark the row, because the response can be lost.
-        is_marked: Set once the row is committed as SENT, with ``STORED_RECEIPT``.
+        is_marked: Set once the row is committed as SENT.
     """
 
     claimed: ClaimedMessage
+    receipt: str = STORED_RECEIPT
     may_be_marked: bool = False
     is_marked: bool = False
 

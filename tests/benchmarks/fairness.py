@@ -22,11 +22,12 @@ import sqlalchemy as sa
 from pragmatic_ddd.ports.consumer import ReceivedEvent
 from pragmatic_ddd.ports.deliveries import Registration
 from pragmatic_ddd_app import Application, DomainEvent, MessageContext, Retry
+from pragmatic_ddd_app.wiring.format_record import STORED_FORMAT
 from pragmatic_ddd_sqlalchemy import durable_tables
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
 from tests.benchmarks.findings import Findings
-from tests.benchmarks.subscribers import own_schema
+from tests.benchmarks.subscribers import execute, own_schema
 from tests.support.costs.databases import BenchError
 
 _WORKERS = 2
@@ -153,6 +154,8 @@ def _deliveries(database: str) -> Iterator[tuple[sa.URL, _Store]]:
         metadata = sa.MetaData()
         app = Application.service("shop", engine, metadata=metadata, events=[InvoiceIssued])
         metadata.create_all(engine)
+        # A worker would take deliveries from before the first start for those of an earlier format.
+        execute(engine, f"INSERT INTO outbox_format VALUES ('outbox_message', {STORED_FORMAT})")
         tables = durable_tables(metadata)
         transactions = DeliveryTransactions(engine, tables, _LEASE)
         deliveries = SqlAlchemyDeliveryStore(transactions, tables, app.service_name, _LEASE)

@@ -137,7 +137,7 @@ def _consume(name: str, lane: Lane, count: int, subscriber: _Subscriber) -> None
     events = event_manager(name, lane)
     if not subscriber:
         events.register_subscriber("bench", OrderChanged, handle)
-    with _with_database(events, handle, **subscriber) if subscriber else events:
+    with _with_database(events, lane, handle, **subscriber) if subscriber else events:
         for _ in range(3):
             print(json.dumps({"handled": handled[_WARM_UP:]}), flush=True)
             if not arrived.wait(_TIMEOUT_SECONDS):
@@ -146,7 +146,12 @@ def _consume(name: str, lane: Lane, count: int, subscriber: _Subscriber) -> None
 
 
 def _with_database(
-    events: IEventManager, handle: Callable[[OrderChanged], None], *, url: str, durable: bool
+    events: IEventManager,
+    lane: Lane,
+    handle: Callable[[OrderChanged], None],
+    *,
+    url: str,
+    durable: bool,
 ) -> Application | IEventManager:
     """Call the handler from a durable subscriber, or from a hand-wired one with an inbox."""
     engine = sa.create_engine(url)
@@ -158,14 +163,14 @@ def _with_database(
 
     if durable:
         consumer = Application.service(
-            "shop",
+            "ledger",
             engine,
             metadata=metadata,
             events=[OrderChanged],
             event_manager=events,
             roles=["consume"],
         )
-        consumer.subscriber("bench")(in_transaction)
+        consumer.subscriber("bench", topic=lane.topic)(in_transaction)
     else:
         consumer = events
         inbox = SqlAlchemyInbox(sessionmaker(engine), inbox_table(metadata))

@@ -7,7 +7,7 @@ from tests.benchmarks.topics import SERIALIZER
 class NoOpBroker:
     """Consumes nothing. A subclass confirms the messages in ``publish_stored``.
 
-    It wraps an in-memory event manager, because an ``Application`` rejects a subclass of one.
+    It wraps an in-memory event manager, so that an ``Application`` treats it as a broker.
     """
 
     intake_group = "bench"

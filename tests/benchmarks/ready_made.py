@@ -74,6 +74,12 @@ def _async_engine(database):
     )
 
 
+def _forget_destination(database):
+    """Let the next sender use the outbox, although it is of another kind than the last."""
+    with database.engine.begin() as connection:
+        connection.exec_driver_sql("DELETE FROM outbox_destination")
+
+
 def _application(engine, manager, **options):
     return Application.service(
         "shop",
@@ -88,17 +94,20 @@ def _application(engine, manager, **options):
 def _drain(findings, database, runner, *, rows):
     def by_hand(count):
         counter = _Counter(count)
+        _forget_destination(database)
         database.engine.dispose()  # an application starts with a new pool too
         with OutboxRelay(store=database.store(), publisher=counter):
             return counter.seconds()
 
     def application(count):
         counter = _Counter(count)
+        _forget_destination(database)
         with _application(database.engine, counter):
             return counter.seconds()
 
     async def on_asyncpg(count):
         counter = _Counter(count)
+        _forget_destination(database)
         async with _application(_async_engine(database), counter).lifespan():
             return await asyncio.to_thread(counter.seconds)
 
@@ -138,6 +147,7 @@ async def _with_event(app, order_id):
 
 def _store(findings, database, runner, *, rounds):
     database.empty()
+    _forget_destination(database)
     plain = _async_engine(database)
     stopped, running = (
         _application(_async_engine(database), _Counter(), settings=_NO_POLLING) for _ in range(2)
@@ -214,6 +224,7 @@ async def _lag(findings, database, *, seconds):
 
     # Last, because the subscriber stays registered in the database.
     database.empty()
+    _forget_destination(database)
     app, handled = _application(_async_engine(database), None), []
 
     @app.subscriber("count")

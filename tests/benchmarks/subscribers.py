@@ -185,7 +185,7 @@ def variant(stack: ExitStack, workload: Workload, **options: int) -> Contender:
         **broker_arguments(workload.broker, rounds.lane),
     )
     for number in range(workload.subscribers):
-        subscribe(app, rounds.effects, number, **options)
+        subscribe(app, rounds.effects, number, topic=rounds.lane.topic, **options)
     metadata.create_all(app.engine)
     stack.enter_context(app)
     return rounds.warmed_up()

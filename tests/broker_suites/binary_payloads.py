@@ -58,25 +58,26 @@ class BinaryPayloadTests:
         if self.over not in ("rabbitmq", "redis"):
             app.create_topics()
 
-    def test_any_bytes_reach_a_subscriber_with_the_id_and_time(self, application):
-        app = application("shop", events=[Scanned], serializer=RawSerializer())
-        handled = []
-
-        @app.subscriber("desk")
-        def handle(event: Scanned) -> None:
-            handled.append(event)
+    def test_any_bytes_reach_a_subscriber_with_the_id_and_time(self, application, topic):
+        writer = application("shop", events=[Scanned], serializer=RawSerializer())
+        reader = application("desk", events=[Scanned], serializer=RawSerializer())
+        own = []
+        received = []
+        writer.subscriber("archive", event_type=Scanned)(own.append)
+        reader.subscriber("desk", event_type=Scanned, topic=topic)(received.append)
 
         bodies = [EVERY_BYTE, b"", b"text", b'{"$base64":"AA=="}', EVERY_BYTE * 400]
         events = [Scanned(aggregate_id="a", data=body) for body in bodies]
-        self.create_topics(app)
+        self.create_topics(reader)
 
-        with app:
-            record(app, events)
-            wait_for(lambda: len(handled) == len(events), PATIENCE_SECONDS, "the events")
+        with reader, writer:
+            record(writer, events)
+            wait_for(lambda: len(own) == len(received) == len(events), PATIENCE_SECONDS, "events")
 
-        assert [(event.event_id, event.occurred_at, event.data) for event in handled] == [
-            (event.event_id, event.occurred_at, event.data) for event in events
-        ]
+        for handled in (own, received):
+            assert [(event.event_id, event.occurred_at, event.data) for event in handled] == [
+                (event.event_id, event.occurred_at, event.data) for event in events
+            ]
 
     @pytest.mark.slow
     def test_a_decoder_gets_the_bare_bytes_also_after_a_redrive(self, application, topic):
@@ -112,7 +113,7 @@ class BinaryPayloadTests:
             assert dt.datetime.fromisoformat(message.attributes["time"]) == event.occurred_at
 
     @pytest.mark.slow
-    def test_a_service_that_reads_only_json_keeps_a_dead_letter_for_later(self, application):
+    def test_a_service_that_reads_only_json_keeps_a_dead_letter_for_later(self, application, topic):
         writer = application(
             "shop", events=[Scanned], serializer=RawSerializer(), roles="write,relay"
         )
@@ -121,7 +122,8 @@ class BinaryPayloadTests:
         # As in the middle of a change of format, this one declares JSON and reads both.
         after = application("desk", events=[Scanned], serializer=RawSerializer("application/json"))
         for reader in (before, after):
-            reader.subscriber("desk", event_type=Scanned)(lambda event: handled.append(event.data))
+            subscribe = reader.subscriber("desk", event_type=Scanned, topic=topic)
+            subscribe(lambda event: handled.append(event.data))
         self.create_topics(before)
 
         with before, writer:
@@ -145,7 +147,7 @@ class BinaryPayloadTests:
         )
         handled = []
         before = application("desk", events=[Scanned])
-        before.subscriber("desk", event_type=Scanned)(lambda event: None)
+        before.subscriber("desk", event_type=Scanned, topic=topic)(lambda event: None)
         after = application("desk", events=[Decoded], formats={topic: decode})
         after.subscriber("desk", event_type=Decoded)(lambda event: handled.append(event.data))
         self.create_topics(before)

@@ -16,6 +16,7 @@ from pragmatic_ddd import DomainEvent, IEventManager, Job
 from pragmatic_ddd.application.durable.intake import Intake
 from pragmatic_ddd.application.events.wire_format import direct_message
 from pragmatic_ddd.ports import Delivery
+from pragmatic_ddd.ports.outbox_claim import STORED_RECEIPT
 from pragmatic_ddd_app import Application, MessageContext, Router, enqueue
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from tests.support.brokers.catalogue import broker
@@ -26,10 +27,6 @@ from tests.support.waiting import wait_for
 
 _PATIENCE_SECONDS = 100
 _DELAYS = {"rocketmq": {"rocketmq.default-delay-level": 3}}  # ten seconds
-_START_AT_THE_END = {
-    "kafka": {"kafka.auto-offset-reset": "latest"},
-    "redis": {"redis.new-group-starts-at": "newest"},
-}
 
 
 class Counted(DomainEvent, name="durable_brokers.counted"):
@@ -42,7 +39,11 @@ class Count(Job, name="durable_brokers.count"):
 
 @attrs.frozen
 class Service:
-    """A topic, a group and a SQLite database. The broker dead-letters after one failure."""
+    """A topic, a group and a SQLite database. The broker dead-letters after one failure.
+
+    Only a subscriber with ``topic=name`` starts the consumer. It then gets what an event manager
+    publishes directly, but the events of this database's outbox do not pass through it.
+    """
 
     over: str
     folder: Path
@@ -97,6 +98,19 @@ def _dead_letters(app: Application[sa.Engine]) -> list[Any]:
     return app.dead_letters.search()
 
 
+def _commit(app: Application[sa.Engine], event: Counted) -> None:
+    with app.engine.begin() as connection:
+        app.outbox.recorder(connection).record("counter", event.aggregate_id, event)
+
+
+def _receipts(app: Application[sa.Engine]) -> dict[str, str]:
+    """Return the receipt of each sent row, by its event's name."""
+    columns = app.store.table.c
+    sent = sa.select(columns.event_type, columns.receipt).where(columns.status == "SENT")
+    with app.engine.connect() as connection:
+        return {row.event_type: row.receipt for row in connection.execute(sent)}
+
+
 def _leave_a_delayed_copy_and_a_dead_letter(service: Service) -> None:
     def late(_: Counted) -> None:
         (service.folder / "too-slow").touch()
@@ -129,7 +143,9 @@ class DurableBrokerTests:
         service = Service(self.over, tmp_path)
         app = service.application()
         handled: list[Counted] = []
-        app.subscriber("journal", event_type=Counted, batch_size=50)(handled.extend)
+        app.subscriber("journal", event_type=Counted, topic=service.name, batch_size=50)(
+            handled.extend
+        )
         events = [Counted(aggregate_id=f"a{number % 4}", number=number) for number in range(24)]
         unstorable = Counted(aggregate_id="a0", number=-1)
         tried, store = [], Intake.store
@@ -179,7 +195,7 @@ class DurableBrokerTests:
         app = service.application()
         seen = []
 
-        @app.subscriber("journal")
+        @app.subscriber("journal", topic=service.name)
         def journal(event: Counted, context: MessageContext) -> None:
             seen.append((event.event_id, event.aggregate_id, dict(context.headers)))
 
@@ -210,38 +226,39 @@ class DurableBrokerTests:
         for record in caplog.records:
             assert forged not in f"{record.message} {vars(record).get('pragmatic_ddd_event_id')}"
 
-    def test_a_job_runs_and_a_group_that_could_miss_it_is_reported(self, tmp_path, caplog) -> None:
+    def test_a_shard_on_a_shared_topic_gets_none_of_the_work_of_another(self, tmp_path) -> None:
         service = Service(self.over, tmp_path)
-        app = service.application(events=[Count])
-        at_end = service.application(events=[Count], settings=_START_AT_THE_END.get(self.over))
-        handled: list[Count] = []
-        app.subscriber("counter", event_type=Count)(handled.append)
-        at_end.subscriber("counter", event_type=Count)(handled.append)
-        service.with_topics(app)
-        warning = f"has no position on topic {service.name} yet"
-        diagnosis = str(at_end.diagnose())
-        assert (warning in diagnosis) == (self.over != "rabbitmq")
-        for broker_name, settings in _START_AT_THE_END.items():
-            (key,) = settings
-            assert (key in diagnosis) == (broker_name == self.over)
-        assert ("topics create --from start" in diagnosis) == self.over.startswith("rocketmq")
+        (tmp_path / "other").mkdir()
+        other_service = attrs.evolve(service, folder=tmp_path / "other")
+        app = service.application(events=[Counted, Count])
+        other = other_service.application(events=[Counted, Count], roles="write,relay")
+        handled: list[Counted | Count] = []
+        for shard in (app, other):
+            shard.subscriber("journal", event_type=Counted, topic=service.name)(handled.append)
+            shard.subscriber("counter", event_type=Count)(handled.append)
 
-        app.start(roles="write")
-        app.shutdown()
-        # By default, the other brokers start a new group at the beginning.
-        assert (warning in caplog.text) == self.over.startswith("rocketmq")
-        caplog.clear()
+        def commit_event_and_job(shard: Application[sa.Engine], number: int) -> None:
+            _commit(shard, Counted(aggregate_id="a", number=number))
+            with shard.session() as session, session.begin():
+                enqueue(session, Count(number=number + 1))
+            wait_for(lambda: len(_receipts(shard)) == 2, _PATIENCE_SECONDS, "both rows to be sent")
 
-        with app:
-            with app.session() as session, session.begin():
-                enqueue(session, Count(number=1))
-            wait_for(lambda: bool(handled), _PATIENCE_SECONDS, "the job")
+        with service.with_topics(app), other:
+            commit_event_and_job(other, 10)
+            commit_event_and_job(app, 20)
+            # It has no mark, and follows both events in their partition.
+            manager: Any = app.event_manager
+            last = direct_message(Counted(aggregate_id="a", number=30), manager.serializer)
+            manager.publish_stored(attrs.evolve(last, aggregate_type="counter"))
+            wait_for(
+                lambda: {20, 21, 30} <= {message.number for message in handled},
+                _PATIENCE_SECONDS,
+                "its own work and the last event",
+            )
 
-        assert [job.number for job in handled] == [1]
-        # Only a gRPC consumer can still miss a job that is enqueued after its start.
-        assert (warning in caplog.text) == self.over.endswith("grpc")
-        if self.over != "kafka":  # there, a partition without records still has no offset
-            assert warning not in str(at_end.diagnose())
+        assert sorted(message.number for message in handled) == [20, 21, 30]
+        receipts = _receipts(app)
+        assert receipts[Count.event_type] == STORED_RECEIPT != receipts[Counted.event_type]
 
     @pytest.mark.slow
     def test_a_scheduled_event_starts_a_saga_that_times_out(self, tmp_path) -> None:
@@ -264,26 +281,26 @@ class DurableBrokerTests:
     def test_the_class_in_the_ports_delivers_as_the_url_does(self, tmp_path) -> None:
         service = Service(self.over, tmp_path)
         over = broker(self.over)
-        by_url = service.application(events=[Count])
+        by_url = service.application()
         app = Application.service(
             "shop",
             by_url.engine,
             metadata=sa.MetaData(),
-            events=[Count],
+            events=[Counted],
             ports=punq.Container().register(IEventManager, over.manager),
             topic=service.name,
             group=f"{service.name}-group",
             settings={**over.settings, **over.one_attempt, **over.address},
         )
-        handled: list[Count] = []
-        app.subscriber("counter", event_type=Count)(handled.append)
+        handled: list[Counted] = []
+        app.subscriber("counter", event_type=Counted, topic=service.name)(handled.append)
 
         with service.with_topics(app):
-            with app.session() as session, session.begin():
-                enqueue(session, Count(number=7))
-            wait_for(lambda: bool(handled), _PATIENCE_SECONDS, "the job")
+            _commit(app, Counted(aggregate_id="own", number=7))
+            app.event_manager.publish(Counted(aggregate_id="received", number=8))
+            wait_for(lambda: len(handled) >= 2, _PATIENCE_SECONDS, "both events")
 
-        assert [job.number for job in handled] == [7]
+        assert sorted(event.number for event in handled) == [7, 8]
         assert type(app.event_manager) is over.manager
         assert app.event_manager.source == "/shop"
         assert by_url.internals.compare_destination() is None
@@ -296,10 +313,11 @@ class DurableBrokerTests:
         """A service that was wired by hand becomes an application."""
         service = Service(self.over, tmp_path)
         app, handled = service.application(has_delay=True), set()
-        app.subscriber("late", event_type=Counted, delay=dt.timedelta(seconds=10))(
+        delay = dt.timedelta(seconds=10)
+        app.subscriber("late", event_type=Counted, topic=service.name, delay=delay)(
             lambda event: handled.add(("late", event.number))
         )
-        app.subscriber("prompt", event_type=Counted)(
+        app.subscriber("prompt", event_type=Counted, topic=service.name)(
             lambda event: handled.add(("prompt", event.number))
         )
         service.with_topics(app)

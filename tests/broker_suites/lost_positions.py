@@ -16,7 +16,6 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.diagnosis import Finding
-from pragmatic_ddd.application.events.positions import has_older_backlog, intact_topics
 from pragmatic_ddd.application.events.wire_format import direct_message
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports import OutboxMessage
@@ -25,6 +24,7 @@ from pragmatic_ddd_cli import main
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from tests.broker_suites.durable_brokers import Counted, Service
+from tests.support.durable.service import rows
 from tests.support.waiting import eventually
 
 _PATIENCE_SECONDS = 60
@@ -49,7 +49,7 @@ class Worker:
 
     def application(self, **options: str) -> Application[sa.Engine]:
         app = self.service.application(settings=self._all_settings(), **options)
-        app.subscriber("journal", event_type=Counted)(self._handle)
+        app.subscriber("journal", event_type=Counted, topic=self.topic)(self._handle)
         return app
 
     def wire_by_hand(self):
@@ -253,20 +253,14 @@ class ExpiryTests(LostPositionTests):
             self.delete_messages(worker, 1)
             worker.wait_for(3)
 
-    def test_a_group_without_its_position_has_the_whole_topic_as_its_backlog(
-        self, tmp_path
-    ) -> None:
-        worker = self.worker_without_position(tmp_path)
+    def test_a_returning_worker_keeps_the_deliveries_that_show_duplicates(self, tmp_path) -> None:
+        worker = self.worker_that_has_read(tmp_path, 10)
+        self.age_deliveries(worker, purged=0)
 
-        def has_backlog(days: int) -> bool:
-            with worker.application(roles="write") as app:
-                return has_older_backlog(app.event_manager, worker.topic, dt.timedelta(days=days))
+        with worker.application() as app:
+            app._lifecycle.runtime.durable.monitor.purge.finish(lambda: False)
 
-        assert [has_backlog(20), has_backlog(40)] == [True, False]
-        self.delete_messages(worker, 1)
-        assert [has_backlog(5), has_backlog(20)] == [True, False]
-        worker.settings = self.settings_without_wait
-        assert not has_backlog(5)
+        assert rows(app.engine, "SELECT count(*) FROM durable_delivery") == [(1,)]
 
     def test_an_empty_topic_does_not_search_the_deliveries(self, tmp_path, monkeypatch) -> None:
         worker = self.worker_that_has_read(tmp_path, 10)
@@ -298,24 +292,13 @@ class ExpiryTests(LostPositionTests):
         app = worker.application()
         for number in (2, 3):
             self.publish(worker, number, days_ago=0)
-        app.start(roles="write")
-        manager = app.event_manager
-        app.shutdown()
-        assert intact_topics(manager, [worker.topic])
-        assert not intact_topics(manager, [f"{worker.topic}-missing"])
 
         self.delete_messages(worker, 1)
         assert lag_findings(app) == []
-        # After any trim, Redis is not trusted.
-        assert bool(intact_topics(manager, [worker.topic])) == (self.over == "kafka")
 
         for count, lost in ((2, "1 message "), (3, "2 messages ")):
             self.delete_messages(worker, count)
             (finding,) = lag_findings(app)
             assert (finding.check, finding.severity) == ("consumer-lag", "error")
             assert lost in finding.problem
-        assert not intact_topics(manager, [worker.topic])
         assert lag_findings(app, skip=["consumer-lag"]) == []
-
-        self.forget_position(worker)
-        assert not intact_topics(manager, [worker.topic])

@@ -21,7 +21,7 @@ from tests.support import servers
 
 
 class Service(ExitStack):
-    """Consumes its own events through Redis, as a group, with both inboxes and an archive."""
+    """Sends its events to Redis and subscribes to them, with both inboxes and an archive."""
 
     def __init__(self, url):
         super().__init__()

@@ -1,4 +1,4 @@
-"""A rate limit with a burst continues the schedules of a release, without a migration."""
+"""A rate limit with a burst continues the schedules of a release after the migration."""
 
 import pytest
 import sqlalchemy as sa
@@ -18,6 +18,7 @@ def test_released_schedules_continue(release, database):
     with restored(database, snapshot["ddl"], snapshot["burst_rows"]) as url:
         app = mail_service(url, mailed)
 
+        app.migrate()
         run(app, billed("a", 3), billed("a", 4))
 
         assert mailed == ["a-3", "a-4"]

@@ -6,7 +6,7 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd.errors import ConfigurationError
-from pragmatic_ddd_sqlalchemy import outbox_archive_table
+from pragmatic_ddd_sqlalchemy import outbox_archive_table, outbox_destination_table
 from tests.compat.application import OUTBOX, Application
 from tests.compat.database import restored
 from tests.compat.sample import billed, released
@@ -20,6 +20,8 @@ _ARCHIVE = outbox_archive_table(sa.MetaData())
 def url(request):
     snapshot = released("0.2.0", request.param)
     with restored(request.param, snapshot["ddl"], snapshot["cdc_rows"]) as url:
+        engine = sa.create_engine(url, poolclass=sa.NullPool)
+        outbox_destination_table(OUTBOX.metadata).create(engine)
         yield url
 
 

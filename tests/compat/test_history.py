@@ -1,4 +1,4 @@
-"""Read models, erased events and rate limits of a release keep working, without a migration."""
+"""Read models, erased events and rate limits of a release keep working after the migration."""
 
 import pytest
 import sqlalchemy as sa
@@ -17,6 +17,7 @@ def test_released_rebuild_continues_without_the_erased_event(release, database):
     with restored(database, snapshot["ddl"], snapshot["history_rows"]) as url:
         app = journal_service(url, mailed)
 
+        app.migrate()
         run(app, billed("kept", 2))
 
         with app.session() as session:

@@ -16,8 +16,7 @@ from pragmatic_ddd.application.events import SubscribersFailedError
 from pragmatic_ddd.application.events.retries import error_line
 from pragmatic_ddd.application.inbox.namespaces import stored_name
 from pragmatic_ddd.application.inbox.watermark import SkippedRange
-from pragmatic_ddd.application.outbox.destination.identity import Destination
-from pragmatic_ddd.application.outbox.destination.state import DestinationRecord
+from pragmatic_ddd.application.outbox.destination.identity import NO_BROKER, Destination
 from pragmatic_ddd.errors import EventPublishError
 from pragmatic_ddd.ports import EventPlace
 from pragmatic_ddd.ports.timers import TICK_AGGREGATE_TYPE
@@ -39,6 +38,7 @@ from pragmatic_ddd_sqlalchemy.store.destination import DestinationRow
 from pragmatic_ddd_sqlalchemy.timers import firing, scheduled_jobs, timeout_holds
 
 METADATA = sa.MetaData()
+OUTBOX = tables.outbox_table(METADATA)
 WATERMARK = watermark_table(METADATA)
 DURABLE = durable_tables(METADATA)
 
@@ -96,19 +96,13 @@ def test_a_skipped_range(engine):
 
 
 def test_the_record_of_a_destination(engine):
-    record = DestinationRecord(present="group:shop", since=2.0, admitted_at={"group:shop": 1.0})
-    own = Destination(name="group:shop", derived_name=None)
     with engine.begin() as connection:
-        DestinationRow(tables.outbox_message).update(connection, own, 0.0, lambda _: record)
+        DestinationRow(OUTBOX).insert(connection, Destination(NO_BROKER, "shop"))
 
-    assert stored(engine, DURABLE.timers, "owner_key name outbox fire_at") == [
-        ("a3f133591733448b082fa50f10df3a27", "(destination)", "(destination)", None)
+    table = tables.outbox_destination_table(METADATA)
+    assert stored(engine, table, "outbox destination consumer_group") == [
+        ("outbox_message", "no-broker", "shop")
     ]
-    [(payload,)] = stored(engine, DURABLE.timers, "payload")
-    assert payload == (
-        '{"present": "group:shop", "since": 2.0, "admitted_at": {"group:shop": 1.0}, '
-        '"has_sent": false, "leases": {}, "retired": null}'
-    )
 
 
 def test_the_record_of_a_moved_subscriber(engine):

@@ -1,11 +1,11 @@
-"""The current code continues from the tables and rows of the released code, without a migration."""
+"""A program that is wired by hand continues from every release, with one new table."""
 
 import datetime as dt
 
 import pytest
 
 from pragmatic_ddd.application.event_origin import origin_of
-from pragmatic_ddd_sqlalchemy import validate_schema
+from pragmatic_ddd_sqlalchemy import outbox_destination_table, validate_schema
 from tests.compat.application import OUTBOX, Application
 from tests.compat.database import restored
 from tests.compat.sample import HEADERS, RELEASES, billed, released
@@ -21,7 +21,9 @@ def release(request):
 def application(request, release):
     snapshot = released(release, request.param)
     with restored(request.param, snapshot["ddl"], snapshot["rows"]) as url:
-        yield Application(url)
+        application = Application(url)
+        outbox_destination_table(OUTBOX.metadata).create(application.engine)
+        yield application
 
 
 def test_released_rows_are_delivered_once_and_in_order(application):

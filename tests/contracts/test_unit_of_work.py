@@ -23,6 +23,7 @@ from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.tables import outbox_table
 from pragmatic_ddd_sqlalchemy.unit_of_work import SqlAlchemyUnitsOfWork
 from tests.support import servers
+from tests.support.databases import create_in_shared_database, drop_own_tables
 
 # Test runs that share a server do not share tables.
 _PREFIX = f"c{uuid.uuid4().hex[:8]}"
@@ -91,9 +92,9 @@ def tables(
 ) -> Iterator[sa.Engine]:
     """Create the tables once per test class, and return their engine."""
     engine = request.cls.engine(tmp_path_factory.mktemp("accounts"))
-    _metadata.create_all(engine)
+    create_in_shared_database(_metadata, engine)
     yield engine
-    _metadata.drop_all(engine)
+    drop_own_tables(_metadata, engine)
     engine.dispose()
 
 

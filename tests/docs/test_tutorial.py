@@ -33,6 +33,11 @@ def test_both_services_handle_a_paid_order(tmp_path: Path) -> None:
     before = run_program("tests.docs.programs.tutorial:leave_an_order_waiting", cwd=tmp_path)
     assert (before.returncode, before.stderr) == (0, "")
 
+    command = "pragmatic-ddd move-outbox --app shop:app"
+    assert f"$ {command}\n" in page.read_text()
+    moved = run_program("tests.docs.programs.tutorial:confirm", command, cwd=tmp_path)
+    assert moved.returncode == 0, moved.stdout + moved.stderr
+
     done = run_program(
         "tests.docs.programs.tutorial:pay_an_order", cwd=tmp_path, timeout_seconds=150
     )

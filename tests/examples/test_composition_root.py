@@ -37,11 +37,7 @@ def test_the_event_is_delivered_from_mariadb_through_rocketmq(tmp_path):
             EVENT_TOPIC_DEFAULT=topic,
         )
 
-    assert created == [
-        f"topic {topic} created",
-        f"topic {group}-dead-letter created",
-        f"group {group} created",
-    ]
+    assert created == [f"topic {topic} created"]
     assert re.fullmatch(_PACKED, packed)
 
 

@@ -15,8 +15,9 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
-from examples.checkout.composition_root import ROUTERS
+from examples.checkout.composition_root import create_app
 from examples.checkout.database import metadata
+from examples.checkout.settings import Settings
 from tests.support import script, servers
 from tests.support.brokers.catalogue import broker
 from tests.support.databases import start_in_wal_mode
@@ -32,6 +33,7 @@ EVERY_BROKER = [
     pytest.param("rabbitmq", marks=[pytest.mark.service("rabbitmq"), pytest.mark.slow]),
     pytest.param("redis", marks=pytest.mark.service("redis")),
 ]
+_SERVICES = ("orders", "payments", "shipping")
 _URLS: dict[str, Callable[[], str]] = {
     "rocketmq": lambda: f"rocketmq://{servers.rocketmq_name_server()}",
     "rocketmq_grpc": lambda: f"rocketmq+grpc://{servers.rocketmq_grpc_endpoint()}",
@@ -51,9 +53,10 @@ def test_paid_orders_are_shipped(name: str | None, tmp_path: Path) -> None:
     if name:
         shared["SHOP_BROKER_URL"] = _URLS[name]()
         broker(name).create_topic(topic)
-        for service in ROUTERS:
+        for service in _SERVICES:
             broker(name).create_group(f"{topic}-{service}")
-    files = {service: tmp_path / f"{service if name else 'shop'}.db" for service in ROUTERS}
+    create_app(Settings())  # adds the library's tables to the metadata
+    files = {service: tmp_path / f"{service if name else 'shop'}.db" for service in _SERVICES}
 
     def shipped() -> set[str]:
         return values(files["orders"], "SELECT order_id FROM order_list WHERE status = 'shipped'")

@@ -5,18 +5,24 @@ import functools
 import os
 import secrets
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import attrs
 import pytest
 import sqlalchemy as sa
 
-from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, create_sqlite_engine, outbox_table
+from pragmatic_ddd_sqlalchemy import (
+    SqlAlchemyOutboxStore,
+    create_sqlite_engine,
+    outbox_destination_table,
+    outbox_table,
+)
 from tests.support import servers
 
 READ_COMMITTED = "READ COMMITTED"
 
+_DESTINATIONS = "outbox_destination"
 _TIMES = ("due_at", "claimed_at", "created_at", "sent_at")
 _SHIFTED = {
     "postgresql": "{column} - make_interval(secs => CAST(:seconds AS float))",
@@ -137,6 +143,21 @@ def age_rows(
     connection.execute(update, {"seconds": duration.total_seconds()})
 
 
+def create_in_shared_database(metadata: sa.MetaData, engine: sa.Engine) -> None:
+    """Create the tables, although another test run may be creating that of the destinations."""
+    for table in metadata.tables.values():
+        if table.name == _DESTINATIONS:
+            with suppress(sa.exc.DBAPIError):  # create_all repeats any other error
+                table.create(engine, checkfirst=True)
+    metadata.create_all(engine)
+
+
+def drop_own_tables(metadata: sa.MetaData, engine: sa.Engine) -> None:
+    """Drop the tables, except that of the destinations, which all outboxes of a database share."""
+    own = [table for table in metadata.tables.values() if table.name != _DESTINATIONS]
+    metadata.drop_all(engine, own)
+
+
 @attrs.frozen
 class OutboxDatabase:
     """A database with an outbox table that no other test run has."""
@@ -154,6 +175,8 @@ class OutboxDatabase:
     def clear(self) -> None:
         with self.engine.begin() as connection:
             connection.execute(sa.delete(self.table))
+            destinations = outbox_destination_table(self.table.metadata, self.table.schema)
+            connection.execute(sa.delete(destinations).filter_by(outbox=self.table.name))
 
     @property
     def quoted_table(self) -> str:
@@ -165,9 +188,9 @@ def outbox_database(engine: sa.Engine) -> Iterator[OutboxDatabase]:
     """Create a uniquely named outbox table, and drop it on exit."""
     metadata = sa.MetaData()
     table = outbox_table(metadata, f"outbox_{secrets.token_hex(6)}")
-    metadata.create_all(engine)
+    create_in_shared_database(metadata, engine)
     try:
         yield OutboxDatabase(engine, table)
     finally:
-        metadata.drop_all(engine)
+        drop_own_tables(metadata, engine)
         engine.dispose()

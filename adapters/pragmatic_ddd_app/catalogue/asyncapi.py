@@ -19,6 +19,11 @@ _BROKERS = {
 _FOREIGN = (
     "This topic also carries messages in a foreign format, which the schemas do not describe."
 )
+_CHANNELS_WITHOUT_TOPIC = {
+    "timeouts": "A timeout reaches only the saga instance that set it.",
+    "events": "The event manager does not name its topics.",
+    "local": "These events are delivered without a broker.",
+}
 
 
 def asyncapi_of(catalogue: Catalogue) -> Json:
@@ -36,7 +41,7 @@ class _Builder:
     def __init__(self, catalogue: Catalogue) -> None:
         self._catalogue = catalogue
         self._protocol, self._prefix = _BROKERS.get(catalogue.broker, ("", ""))
-        self._channel_keys: dict[tuple[str | None, bool], str] = {}
+        self._channel_keys: dict[tuple[str | None, str], str] = {}
         self._channels: Json = {}
         self._operations: Json = {}
         self._messages: Json = {}
@@ -51,7 +56,10 @@ class _Builder:
             ]
             summary = f"The application {'publishes' if reasons else 'may publish'} {event.name}."
             send = {"action": "send", "summary": summary, "description": " ".join(reasons)}
-            self._add_operation("send", send, self._channel(event.topic), key)
+            channel = self._channel(
+                event.topic, "events" if self._catalogue.has_broker else "local"
+            )
+            self._add_operation("send", send, channel, key)
         for receiver in event.receivers:
             kind, verb = (
                 "Saga" if receiver.is_saga else "Subscriber",
@@ -62,11 +70,11 @@ class _Builder:
                 "title": receiver.name,
                 "summary": f"{kind} {receiver.name} {verb} {event.name}.",
                 "description": receiver.description,
-                "x-consumer-group": None if receiver.is_timeout else self._catalogue.group,
+                "x-consumer-group": self._catalogue.group if receiver.topics else None,
             }
             topics: list[str | None] = [*receiver.topics]
             for topic in topics or [None]:
-                channel = self._channel(topic, is_timeout=receiver.is_timeout)
+                channel = self._channel(topic, "timeouts" if receiver.is_timeout else "local")
                 self._add_operation(f"{receiver.name}.receive", receive, channel, key)
 
     def content(self) -> Json:
@@ -118,19 +126,16 @@ class _Builder:
             "required": [self._prefix + name for name in required],
         }
 
-    def _channel(self, topic: str | None, *, is_timeout: bool = False) -> str:
-        """Return the key of a channel, which is added on first use."""
-        if key := self._channel_keys.get((topic, is_timeout)):
+    def _channel(self, topic: str | None, fallback: str) -> str:
+        """Return the key of the topic's channel, or else the fallback's. First use adds it."""
+        name = fallback if topic is None else topic
+        if key := self._channel_keys.get((topic, name)):
             return key
-        if topic is not None:
-            name, description = topic, _FOREIGN if topic in self._catalogue.foreign_topics else ""
-        elif is_timeout:
-            name, description = "timeouts", "A timeout reaches only the saga instance that set it."
-        elif self._catalogue.has_broker:
-            name, description = "events", "The event manager does not name its topics."
+        if topic is None:
+            description = _CHANNELS_WITHOUT_TOPIC[name]
         else:
-            name, description = "local", "These events are delivered without a broker."
-        key = self._channel_keys[topic, is_timeout] = _new_key(name, self._channels)
+            description = _FOREIGN if topic in self._catalogue.foreign_topics else ""
+        key = self._channel_keys[topic, name] = _new_key(name, self._channels)
         details = _without_empty({"description": description})
         # AsyncAPI reads these characters as a parameter, a query or a fragment.
         address = topic and re.sub(r"[{}?#]", lambda match: f"%{ord(match[0]):X}", topic)

@@ -1,4 +1,4 @@
-"""An application's mode, and its connector for change data capture, which is imported on demand."""
+"""An application's mode, and what change data capture needs from its other parts."""
 
 import sys
 from typing import TYPE_CHECKING, Any, cast
@@ -10,6 +10,8 @@ from pragmatic_ddd.application.configuration import (
 from pragmatic_ddd.application.diagnosis import Problem
 from pragmatic_ddd.application.outbox import ConfirmationLoop, OutboxRelayConfig
 from pragmatic_ddd.application.outbox.config import checked_mode
+from pragmatic_ddd.application.outbox.sending.own_work import IOwnWork
+from pragmatic_ddd.domain import Job
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports import IConfigurationSource, IEventMetrics, OutboxMode
 from pragmatic_ddd_app.wiring.messaging import Messaging
@@ -83,33 +85,14 @@ def database_problem(store: SqlAlchemyOutboxStore) -> Problem | None:
     return Problem("change data capture needs PostgreSQL, MariaDB or MySQL, got SQLite", _WAYS_OUT)
 
 
-def connector_for(
-    store: SqlAlchemyOutboxStore, settings: IConfigurationSource, messaging: Messaging
-) -> "CdcConnector":
-    """Return the connector that sends what an event manager would.
-
-    Raises:
-        ConfigurationError: The database or the broker is not supported, or a setting is invalid.
-    """
-    manager: Any = messaging.inspected  # importing KafkaEventManager requires its client
-    if problem := database_problem(store) or broker_problem(manager):
-        raise ConfigurationError([str(problem)])
-    from pragmatic_ddd_cdc import CdcConfig, CdcConnector  # needs the kafka extra
-
-    return CdcConnector(
-        store=store,
-        settings=CdcConfig.bind(settings),
-        kafka=manager.config,
-        topics=manager.topics,
-        event_types=[event.event_type for event in messaging.routed],
-        event_aliases=[alias for event in messaging.routed for alias in event.event_aliases],
-        source=manager.source,
-        oauth_callback=manager.oauth_callback,
-        metrics=messaging.metrics,
-    )
+def job_names(messaging: Messaging) -> set[str]:
+    """Return the names of the local jobs and the commands."""
+    return {event.event_type for event in messaging.events if issubclass(event, Job)}
 
 
-def confirmation_for(connector: "CdcConnector", metrics: IEventMetrics) -> ConfirmationLoop:
+def confirmation_for(
+    connector: "CdcConnector", metrics: IEventMetrics, own_work: IOwnWork
+) -> ConfirmationLoop:
     """Return the loop that confirms what a connector has sent, or raise ``ConfigurationError``."""
     if connector.settings.connect_url is None:
         problem = (
@@ -117,7 +100,7 @@ def confirmation_for(connector: "CdcConnector", metrics: IEventMetrics) -> Confi
             "it has sent: set cdc.connect-url (CDC_CONNECT_URL), as in http://connect:8083"
         )
         raise ConfigurationError([problem])
-    return ConfirmationLoop(confirm=connector.confirm, close=connector.close, metrics=metrics)
+    return connector.confirmation_of_service(own_work, metrics)
 
 
 def _is_kafka(manager: object) -> bool:

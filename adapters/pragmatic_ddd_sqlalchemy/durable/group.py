@@ -37,6 +37,7 @@ class Group:
                 delay=row["delay_ms"] * _MILLISECOND,
                 is_ordered=bool(row["is_ordered"]),
                 depends_on=json.loads(row["depends_on"]),
+                is_job=bool(row["is_job"]),
             )
             for row in self.rows
             if row["event_type"] == event_type

@@ -19,6 +19,7 @@ class SubscriptionRow(TypedDict):
     delay_ms: int
     is_ordered: int
     depends_on: str
+    is_job: int
     is_paused: int
     probe_at: StoredTime | None
     served_at: StoredTime

@@ -30,6 +30,7 @@ from pragmatic_ddd_sqlalchemy.read_models.states import (
 from pragmatic_ddd_sqlalchemy.rows import utc
 from pragmatic_ddd_sqlalchemy.sagas.handler import early_event_id
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
+from pragmatic_ddd_sqlalchemy.tables import UNCONFIRMED_AT
 
 _KEYS_PER_STATEMENT = 1000
 
@@ -40,11 +41,13 @@ class AwaitedEvent:
 
     Attributes:
         saga_owner_key: The ``owner_key`` of its saga instance, if it can wait for the start.
+        may_be_received: Whether the service consumes its name from a topic.
     """
 
     event_id: str
     subscriber: str
     saga_owner_key: str | None = attrs.field(default=None, eq=False)
+    may_be_received: bool = attrs.field(default=False, eq=False)
 
 
 @attrs.frozen
@@ -73,6 +76,7 @@ class _OutboxRow(TypedDict):
     aggregate_id: str
     status: str
     last_error: str | None
+    sent_at: StoredTime | None
 
 
 class _EarlyTimer(TypedDict):
@@ -95,7 +99,6 @@ class EventProgress:
     store: SqlAlchemyOutboxStore
     tables: DurableTables
     group: str
-    has_broker: bool
     latest_only: Collection[tuple[str, str]]
     read_models: sa.Table | None
     clock: Clock = database_clock
@@ -264,22 +267,23 @@ class _Diagnosis:
         if latest in self.deliveries:
             found = self._of_delivery(self.deliveries[latest], dependents=())
         else:
-            found = self._of_undelivered(latest.event_id)
+            found = self._of_undelivered(latest)
         if latest == event:
             return found
         return _prefixed(f"event {latest.event_id} has superseded it and is not handled", found)
 
-    def _of_undelivered(self, event_id: str) -> Obstacle:
-        row = self.outbox_rows.get(event_id)
-        has_broker = self.progress.has_broker
+    def _of_undelivered(self, event: AwaitedEvent) -> Obstacle:
+        row = self.outbox_rows.get(event.event_id)
         if row is None:
             reason = "it is not in the outbox: it is uncommitted, rolled back or purged"
-            if has_broker:
+            if event.may_be_received:
                 return Obstacle(f"{reason}, or has not arrived from another service")
             return Obstacle(reason, is_permanent=True)
         if row["status"] != OutboxStatus.SENT:
             return self._of_unsent(row)
-        if has_broker:
+        if row["sent_at"] is not None and utc(row["sent_at"]) >= UNCONFIRMED_AT:
+            return Obstacle("no relay has confirmed yet that the connector has read it")
+        if event.may_be_received:
             return Obstacle(
                 f"it was published, but no consumer of group {self.group.name!r} has stored it"
             )

@@ -5,7 +5,7 @@ Messages are validated before any statement is sent.
 
 import datetime as dt
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -29,7 +29,7 @@ from pragmatic_ddd_sqlalchemy.connections.rollbacks import check_not_rolled_back
 from pragmatic_ddd_sqlalchemy.errors import translate_error
 from pragmatic_ddd_sqlalchemy.primitives.sql import schema_of
 from pragmatic_ddd_sqlalchemy.rows import check_within_horizon, checked_token, row_of
-from pragmatic_ddd_sqlalchemy.store.cdc import check_record_size
+from pragmatic_ddd_sqlalchemy.store.cdc import check_record_size, insert_for_connector
 
 
 @attrs.frozen(eq=False)
@@ -118,6 +118,7 @@ class Inserter:
     location: TableLocation
     largest_record_bytes: int
     backdating: int = 0  # in seconds, for the messages of a small commit
+    job_names: Collection[str] = ()
     _stored_counts: WeakKeyDictionary[sa.RootTransaction, int] = attrs.field(
         factory=WeakKeyDictionary, init=False, eq=False
     )
@@ -144,7 +145,7 @@ class Inserter:
             check_character_set(connection)
             self.location.check_translation(connection)
             if mode is OutboxMode.CDC:
-                inserted = self.dialect.insert_unconfirmed(connection, rows)
+                inserted = insert_for_connector(self.dialect, connection, rows, self.job_names)
             else:
                 backdating = self._backdating_of(connection, len(messages))
                 inserted = self.dialect.insert(connection, rows, reservation, backdating)

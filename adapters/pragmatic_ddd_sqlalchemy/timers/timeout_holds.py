@@ -9,13 +9,15 @@ for due timers pass over it while that delivery is unfinished, so waiting needs 
 A large backlog delays all timeouts by the time of that scan. Key functions run outside any
 middleware. While a serializer or codec is unavailable, the key is assumed to be the aggregate id,
 so a timeout can overtake an event with another key. A fired timer's event holds no timeout.
+
+With a broker, timeouts also wait for the service's own events in the outbox; see ``UnsentEvents``.
 """
 
 import datetime as dt
 import math
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeVar
 
 import attrs
 import sqlalchemy as sa
@@ -24,6 +26,7 @@ from pragmatic_ddd.application.events.decoding_errors import is_invalid_event
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
+from pragmatic_ddd.ports.timers import TimerKind
 from pragmatic_ddd_sqlalchemy.backends.selection import force_index
 from pragmatic_ddd_sqlalchemy.durable.rows import (
     DeliveryId,
@@ -32,10 +35,13 @@ from pragmatic_ddd_sqlalchemy.durable.rows import (
     TimerRow,
     delivered_message,
 )
-from pragmatic_ddd_sqlalchemy.durable.tables import STATUS_INDEX
+from pragmatic_ddd_sqlalchemy.durable.tables import STATUS_INDEX, TIMER_INDEX
 from pragmatic_ddd_sqlalchemy.primitives.sql import as_rows, column_names
 from pragmatic_ddd_sqlalchemy.rows import utc
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
+
+if TYPE_CHECKING:  # only a service with a broker loads it
+    from pragmatic_ddd_sqlalchemy.timers.unsent_events import UnsentEvents
 
 T = TypeVar("T")
 _Identity = tuple[int, str, str]  # row id, saga and message id, because either id can be reused
@@ -47,6 +53,7 @@ _UNFINISHED = (DeliveryStatus.PENDING, DeliveryStatus.RETRYING, DeliveryStatus.F
 _IDS_PER_PAGE = 50_000
 _MESSAGES_PER_PAGE = 100
 _DECODING_RETRY_SECONDS = 10.0
+_MILLISECOND = dt.timedelta(milliseconds=1)  # the resolution of SQLite's clock
 
 
 class ISagaKeys(Protocol):
@@ -91,7 +98,8 @@ class UnfinishedEvents:
     """The result of a scan.
 
     Attributes:
-        as_of: When it began. It says nothing about timeouts that became due later.
+        as_of: When it began, or just before the oldest event that waited in the outbox. It says
+            nothing about timeouts that became due later.
         resumed_at: When the process began to fire timeouts after a start or an outage. Events
             that were stored earlier may have been delayed by the downtime, so they hold too.
         oldest: The oldest unfinished event, by saga name and key.
@@ -119,21 +127,36 @@ class TimeoutHolds:
         group: The consumer group.
         sagas: The sagas by name.
         decode: Returns the event in a message.
+        unsent: Finds their events in the outbox, if those wait for a broker.
     """
 
     timers: TimerRows
     group: str
     sagas: Mapping[str, ISagaKeys]
     decode: Callable[[OutboxMessage], DomainEvent]
+    unsent: "UnsentEvents | None" = None
     _correlations: dict[_Identity, _Correlation] = attrs.field(factory=dict, init=False)
+    _is_outbox_late: bool = attrs.field(default=False, init=False)
+    _outbox_late_until: dt.datetime | None = attrs.field(default=None, init=False)
 
     def scan(
         self, read: IRead, resumed_at: dt.datetime | None = None
     ) -> Iterator[UnfinishedEvents | None]:
         """Yield ``None`` between steps, so that other timers can fire, and then the result."""
-        result = UnfinishedEvents(read(self.timers.database_time), resumed_at)
+        # In the order in which events move, so that none is missed between two statements.
+        unsent_since = None if self.unsent is None else read(self.unsent.waiting_since)
+        now = read(self.timers.database_time)
+        if self._is_outbox_late:  # its events were committed in time, but stored after the due time
+            self._outbox_late_until = now
+        self._is_outbox_late = unsent_since is not None and read(
+            lambda connection: self._has_timeout_between(connection, unsent_since, now)
+        )
+        result = UnfinishedEvents(
+            as_of=now if unsent_since is None else min(now, unsent_since - _MILLISECOND),
+            resumed_at=max(filter(None, (resumed_at, self._outbox_late_until)), default=None),
+        )
         still_unfinished: set[_Identity] = set()
-        for deliveries in self._pages(read, result.as_of):
+        for deliveries in self._pages(read, now):
             new_ids = [row["id"] for row in deliveries if self._needs_decoding(row)]
             for start in range(0, len(new_ids), _MESSAGES_PER_PAGE):
                 for message in self._messages(read, new_ids[start : start + _MESSAGES_PER_PAGE]):
@@ -154,6 +177,18 @@ class TimeoutHolds:
             return work(connection)
 
         return next(result for result in self.scan(read) if result is not None)
+
+    def _has_timeout_between(
+        self, connection: sa.Connection, start: dt.datetime, end: dt.datetime
+    ) -> bool:
+        table = self.timers.tables.timers
+        query = sa.select(table.c.name).where(
+            table.c.kind == TimerKind.TIMEOUT.value,
+            table.c.fire_at.between(start, end),
+            table.c.outbox == self.timers.outbox,
+            table.c.aggregate_type.in_(list(self.sagas)),
+        )
+        return connection.scalar(force_index(query, table, TIMER_INDEX).limit(1)) is not None
 
     def _pages(self, read: IRead, as_of: dt.datetime) -> Iterator[list[_UnfinishedDelivery]]:
         """Page by id, because a delivery can change its status between two pages."""

@@ -68,6 +68,14 @@ class ConfigurableTopicResolver:
                 return topic
         raise ConfigurationError([f"no topic for {event_type}: set {_DEFAULT}"])
 
+    def has_own_topic(self, event_type: str) -> bool:
+        """Return whether a setting names the topic of this event or job."""
+        return self._topic(f"{_PREFIX}.{event_type}") is not None
+
+    def topic_of_subscriber(self, subscriber: str) -> str | None:
+        """Return the topic that a setting names for this subscriber, if any."""
+        return self._topic(f"{_PREFIX}.subscriber.{subscriber}")
+
     def check(self, event_types: Iterable[type[DomainEvent]]) -> None:
         """Validate the topics of these events at startup, instead of at their first send.
 

@@ -26,6 +26,17 @@ class IStoreInternals(Protocol):
         """Claim one row without reading it, or return ``None`` if the caller must use ``claim``."""
 
     @abstractmethod
+    def claim_jobs(
+        self,
+        names: Collection[str],
+        *,
+        batch_size: int,
+        lease: dt.timedelta,
+        confirmed_token: str | None,
+    ) -> list[ClaimedMessage]:
+        """Like ``claim_pending``, but pass over all rows except the jobs with these names."""
+
+    @abstractmethod
     def has_sendable(self, ids: Sequence[int]) -> bool:
         """Return whether one of these rows is its aggregate's oldest unsent, and has not failed."""
 

@@ -1,5 +1,6 @@
 """Broker contract tests for publishing: confirmations, limits and permissions."""
 
+import datetime as dt
 from collections.abc import Sequence
 
 import attrs
@@ -28,6 +29,24 @@ from pragmatic_ddd.testing.broker.binding import (
     parcels,
 )
 from pragmatic_ddd.testing.event_manager import ParcelSent, a_parcel
+
+
+@attrs.frozen
+class _WithoutDestination:
+    """Hides an event manager's topic, so that managers with different ones can share an outbox."""
+
+    _manager: IEventManager
+
+    @property
+    def longest_call(self) -> dt.timedelta:
+        return self._manager.longest_call
+
+    @property
+    def side_by_side(self) -> int:
+        return self._manager.side_by_side
+
+    def publish_stored(self, message: OutboxMessage) -> Receipt:
+        return self._manager.publish_stored(message)
 
 
 class BrokerPublishingContract(BrokerBinding):
@@ -338,7 +357,7 @@ class BrokerRefusingContract(BrokerBinding):
         message = stored(a_parcel())
         outbox.store.store([message])
 
-        outbox.relay_once(without_permission)
+        outbox.relay_once(_WithoutDestination(without_permission))
 
         entry = outbox.store.find(message.message_id)
         assert entry is not None
@@ -346,7 +365,7 @@ class BrokerRefusingContract(BrokerBinding):
         assert entry.last_error
 
         def is_sent() -> bool:
-            outbox.relay_once(manager)
+            outbox.relay_once(_WithoutDestination(manager))
             found = outbox.store.find(message.message_id)
             return found is not None and found.status is OutboxStatus.SENT
 

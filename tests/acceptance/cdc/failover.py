@@ -2,6 +2,7 @@
 
 from tests.acceptance.cdc.processes import relay, write
 from tests.acceptance.cdc.run import Run
+from tests.acceptance.cdc.shop import Notify
 from tests.acceptance.cdc.verdict import Figures
 
 _WRITERS = ("writer-1", "writer-2", "writer-3")
@@ -15,7 +16,9 @@ def failover(run: Run, events: int) -> Figures:
         run.processes.start(name, write, shop, ["write"])
     run.wait_for_events(events // 10)
     run.processes.start("relay", relay, shop)  # must neither send nor purge these rows
+    run.processes.start("second-relay", relay, shop)
     run.wait_for_events(events // 10)
+    run.wait_for("jobs, which need no connector", lambda: run.handled(Notify))
     before_connector = run.events()
     if len(workers) == 1:
         run.processes.stop(*writers)  # keeps the run short on a slow machine

@@ -108,7 +108,7 @@ def write(shop: Shop, roles: Sequence[str]) -> None:
                 order = Order(id=f"order-{os.getpid()}-{number}", steps=0)
                 session.add(order)
             for _ in range(random.randint(1, 3)):
-                order.change()
+                order.change_and_notify(session)
             if number % 20 == 0:
                 disturb = _roll_back if number % 60 else _delay
                 sa.event.listen(session.connection(), "commit", disturb)
@@ -118,12 +118,12 @@ def write(shop: Shop, roles: Sequence[str]) -> None:
 
 
 def relay(shop: Shop) -> None:
-    """Send or confirm rows, depending on the mode, and purge them."""
-    shop.application().run(roles=["relay"])
+    """Send or confirm rows, depending on the mode, and purge them. Run the own subscribers."""
+    shop.application().run(roles=["relay", "consume"] if shop.has_subscribers else ["relay"])
 
 
 def consume(shop: Shop) -> None:
-    """Append each event to the journal, behind an inbox that does not hide reordering."""
+    """As another service, append each event to the journal. Its inbox does not hide reordering."""
 
     def record(event: OrderChanged, session: orm.Session) -> None:
         session.execute(JOURNAL.insert(), {"order_id": event.aggregate_id, "step": event.step})

@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import statistics
 import subprocess
 import sys
 import time
@@ -11,19 +12,21 @@ from pathlib import Path
 import attrs
 import sqlalchemy as sa
 
+from pragmatic_ddd import DomainEvent
 from pragmatic_ddd_app import Application
 from tests.acceptance.cdc.cluster import Cluster, cluster
 from tests.acceptance.cdc.processes import HOT_ORDERS, Processes, RunError, consume, relay
-from tests.acceptance.cdc.shop import JOURNAL, Base, Order, Shop
+from tests.acceptance.cdc.shop import JOURNAL, OWN_JOURNAL, Base, Notify, Order, OrderChanged, Shop
 from tests.acceptance.cdc.topic import PARTITIONS, Topic
-from tests.acceptance.cdc.verdict import Figures, Step, compare
+from tests.acceptance.cdc.verdict import Figures, Step, compare, count_wrong
 from tests.support.script import ROOT, child_environment
 from tests.support.waiting import wait_for
 
 _TIMEOUT_SECONDS = 240
 _POLL_SECONDS = 0.25
+_DELAY_SAMPLE_SIZE = 50
 _APP = "tests.acceptance.cdc.shop:from_environment"
-_WAITING = "FROM outbox_message WHERE status <> 'SENT' OR sent_at > '9000-01-01'"
+_WAITING = "FROM outbox_message WHERE (status <> 'SENT' OR sent_at > '9000-01-01')"
 
 
 @attrs.define(kw_only=True, eq=False)
@@ -48,6 +51,10 @@ class Run:
     def waiting(self) -> int:
         """Return the number of rows that are unsent or unconfirmed."""
         return self._rows(f"SELECT count(*) {_WAITING}")[0][0]
+
+    def handled(self, kind: type[DomainEvent]) -> list[Step]:
+        """Return the events or jobs that the shop's own subscriber has handled, in order."""
+        return self._own_rows("order_id, step", kind)
 
     def wait_for(self, what: str, condition: Callable[[], object]) -> None:
         """Audit the confirmations until the condition holds, or raise ``TimeoutError``."""
@@ -106,17 +113,37 @@ class Run:
             self.processes.start("relay", relay, self.shop.in_mode(mode))  # purges at its start
             self.wait_for("the purge", lambda: not self._outbox_rows())
             self.wait_for("the consumer", self.topic.is_consumed)
+            self.wait_for("the own subscriber", self._has_handled_all)
         journal = self._rows(f"SELECT order_id, step FROM {JOURNAL.name} ORDER BY id")
         self._audit()
         return compare(self._committed(), self.topic.steps(), journal) | {
             "confirmed_early": len(self._confirmed_early),
             "unconfirmed": self.waiting(),
             "unpurged": self._outbox_rows(),
+            "own_wrong": sum(
+                count_wrong(self._committed(), self.handled(kind))
+                for kind in (OrderChanged, Notify)
+            ),
+            "leaked_jobs": self.topic.leaked_jobs,
+            "own_event_delay_ms": self._delay_ms(OrderChanged),
+            "job_delay_ms": self._delay_ms(Notify),
         }
 
     def log(self, text: str) -> None:
         with (self.processes.folder / "scenario.log").open("a") as file:
             print(f"{time.monotonic() - self._started:6.1f} {text}", file=file)
+
+    def _has_handled_all(self) -> bool:
+        return min(len(self.handled(kind)) for kind in (OrderChanged, Notify)) >= self.events()
+
+    def _delay_ms(self, kind: type[DomainEvent]) -> int:
+        """Return the median for the last ones, which are least affected by the faults."""
+        delays = [delay for (delay,) in self._own_rows("delay", kind)[-_DELAY_SAMPLE_SIZE:]]
+        return round(1000 * statistics.median(delays or [0]))
+
+    def _own_rows(self, columns: str, kind: type[DomainEvent]) -> list[tuple]:
+        source = f"{OWN_JOURNAL.name} WHERE event_type = '{kind.event_type}'"
+        return self._rows(f"SELECT {columns} FROM {source} ORDER BY id")
 
     def _audit(self) -> None:
         """Record events that count as delivered but are not on the topic. The reads are ordered."""
@@ -129,7 +156,8 @@ class Run:
         return {(order, step) for order, steps in orders for step in range(1, steps + 1)}
 
     def _waiting_steps(self) -> set[Step]:
-        events = (json.loads(payload) for (payload,) in self._rows(f"SELECT payload {_WAITING}"))
+        rows = self._rows(f"SELECT payload {_WAITING} AND event_type = '{OrderChanged.event_type}'")
+        events = (json.loads(payload) for (payload,) in rows)
         return {(event["aggregate_id"], event["step"]) for event in events}
 
     def _outbox_rows(self) -> int:
@@ -146,6 +174,7 @@ def running(database: str, folder: Path, *, workers: int) -> Iterator[Run]:
     with contextlib.ExitStack() as stack:
         servers = stack.enter_context(cluster(database, folder, workers=workers))
         shop = servers.shop.with_settings({"outbox.retention": "1ms"})
+        shop = attrs.evolve(shop, has_subscribers=True)
         app = shop.application()
         stack.callback(app.engine.dispose)
         stack.callback(app.store.close)

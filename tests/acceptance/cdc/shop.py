@@ -1,4 +1,4 @@
-"""The application under test: orders that number their events, and a journal of those events."""
+"""The application under test: orders that number their events, a job for each, and journals."""
 
 import json
 import os
@@ -10,8 +10,8 @@ import attrs
 import sqlalchemy as sa
 from sqlalchemy import orm
 
-from pragmatic_ddd import AggregateRoot, DomainEvent
-from pragmatic_ddd_app import Application
+from pragmatic_ddd import AggregateRoot, DomainEvent, Job
+from pragmatic_ddd_app import Application, Router, enqueue
 from pragmatic_ddd_sqlalchemy import Versioned, inbox_table
 from tests.support import servers
 
@@ -30,6 +30,13 @@ class OrderChanged(DomainEvent, name="cdc.order.changed"):
     note: str = "Bitte beim Nachbarn abgeben, 谢谢. " * 3
 
 
+class Notify(Job, name="cdc.notify"):
+    """A local job, whose key is the order's id."""
+
+    step: int
+    raised_at: float
+
+
 class Order(Base, Versioned, AggregateRoot, name="cdc.order"):
     __tablename__ = "orders"
     id: orm.Mapped[str] = orm.mapped_column(sa.String(60), primary_key=True)
@@ -41,6 +48,10 @@ class Order(Base, Versioned, AggregateRoot, name="cdc.order"):
             OrderChanged(aggregate_id=self.id, step=self.steps, raised_at=time.monotonic())
         )
 
+    def change_and_notify(self, session: orm.Session) -> None:
+        self.change()
+        enqueue(session, Notify(aggregate_id=self.id, step=self.steps, raised_at=time.monotonic()))
+
 
 INBOX = inbox_table(Base.metadata)
 # It has no unique key, so an event that is applied twice leaves two rows.
@@ -51,6 +62,32 @@ JOURNAL = sa.Table(
     sa.Column("order_id", sa.String(60), nullable=False),
     sa.Column("step", sa.Integer, nullable=False),
 )
+# What the shop's own subscribers have handled. ``delay`` is the time since it was raised.
+OWN_JOURNAL = sa.Table(
+    "own_journal",
+    Base.metadata,
+    sa.Column("id", sa.Integer, primary_key=True),
+    sa.Column("event_type", sa.String(60), nullable=False),
+    sa.Column("order_id", sa.String(60), nullable=False),
+    sa.Column("step", sa.Integer, nullable=False),
+    sa.Column("delay", sa.Float, nullable=False),
+)
+
+
+def _own_subscribers() -> Router:
+    router = Router()
+
+    @router.subscriber("own-journal")
+    def record(event: OrderChanged | Notify, session: orm.Session) -> None:
+        row = {
+            "event_type": event.event_type,
+            "order_id": event.aggregate_id,
+            "step": event.step,
+            "delay": time.monotonic() - event.raised_at,
+        }
+        session.execute(OWN_JOURNAL.insert(), row)
+
+    return router
 
 
 @attrs.frozen(kw_only=True)
@@ -61,14 +98,17 @@ class Shop:
         name: The name of the topic and the connector, and a part of all other names on Kafka.
         database: A SQLAlchemy URL.
         settings: The application's settings.
+        has_subscribers: Whether it subscribes to its own events and jobs.
     """
 
     name: str
     database: str
     settings: Mapping[str, str] = attrs.field(factory=dict)
+    has_subscribers: bool = False
 
     @property
     def group(self) -> str:
+        """The group of the other service, which consumes the topic."""
         return f"{self.name}-journal"
 
     def with_settings(self, settings: Mapping[str, str]) -> Self:
@@ -78,7 +118,7 @@ class Shop:
         return self.with_settings({"outbox.mode": mode})
 
     def application(self) -> Application[sa.Engine]:
-        """Return an application with a new engine, and without roles or subscribers."""
+        """Return an application with a new engine, and without roles."""
         return Application.service(
             "shop",
             sa.create_engine(self.database),
@@ -86,7 +126,8 @@ class Shop:
             events=[OrderChanged],
             broker=f"kafka://{servers.kafka_bootstrap()}",
             topic=self.name,
-            group=self.group,
+            group=f"{self.name}-shop",
+            routers=[_own_subscribers()] if self.has_subscribers else [],
             roles=[],
             settings={"cdc.name": self.name, **self.settings},
         )

@@ -58,10 +58,10 @@ def _commit_with_savepoint(shop: Shop) -> None:
     app = shop.application()
     with app.session() as session, session.begin():
         first, second = Order(id="before-the-savepoint", steps=0), Order(id=_MARKER, steps=0)
-        first.change()
+        first.change_and_notify(session)
         session.add(first)
         with session.begin_nested():
-            second.change()
+            second.change_and_notify(session)
             session.add(second)
     app.engine.dispose()
 

@@ -9,6 +9,7 @@ from confluent_kafka import Consumer, KafkaException, TopicPartition
 from confluent_kafka.admin import AdminClient
 
 from tests.acceptance.cdc.processes import RunError
+from tests.acceptance.cdc.shop import Notify
 from tests.acceptance.cdc.verdict import Step
 from tests.support import servers
 
@@ -23,6 +24,7 @@ class Topic:
     def __init__(self, name: str, group: str) -> None:
         self._partitions = [TopicPartition(name, number, 0) for number in range(PARTITIONS)]
         self._steps: list[Step] = []
+        self.leaked_jobs = 0
         self._read = [0] * PARTITIONS
         self._consumer = Consumer(
             {
@@ -53,7 +55,10 @@ class Topic:
                 if record.error():
                     continue  # the client recovers by itself, or the deadline passes
                 event = json.loads(record.value())
-                self._steps.append((event["aggregate_id"], event["step"]))
+                if dict(record.headers())["ce_type"].decode() == Notify.event_type:
+                    self.leaked_jobs += 1
+                else:
+                    self._steps.append((event["aggregate_id"], event["step"]))
                 self._read[record.partition()] = record.offset() + 1
         return self._steps
 

@@ -14,6 +14,8 @@ VIOLATIONS = (
     "confirmed_early",
     "unconfirmed",
     "unpurged",
+    "own_wrong",
+    "leaked_jobs",
 )
 
 
@@ -27,6 +29,12 @@ def compare(committed: set[Step], on_topic: Sequence[Step], applied: Sequence[St
         "duplicates": len(on_topic) - len(set(on_topic)),
         "uncommitted": len({*on_topic, *applied} - committed),
     }
+
+
+def count_wrong(committed: set[Step], handled: Sequence[Step]) -> int:
+    """Count what an own subscriber has missed, repeated or got out of order, even after a skip."""
+    repeated = len(handled) - len(set(handled))
+    return len(committed ^ set(handled)) + repeated + len(_overtaken(handled))
 
 
 def broken_rules(figures: Mapping[str, int], *, events: int) -> list[str]:

@@ -1,5 +1,6 @@
 """The application: threads that change orders, with the eager path on."""
 
+import contextlib
 import datetime as dt
 import itertools
 import json
@@ -19,6 +20,7 @@ from tests.acceptance.tally import arrivals
 
 THREADS = 4
 PROBE_DEADLINE_SECONDS = 120
+_PROBE_INTERVAL_SECONDS = 2
 
 
 def main() -> int:
@@ -41,25 +43,16 @@ def main() -> int:
 def _wait_for_consumer(wiring: Wiring, part: Part) -> None:
     """Send probes to every queue until the consumer has seen them: it holds all queues then."""
     deadline = time.monotonic() + PROBE_DEADLINE_SECONDS
-    for n in range(PROBES):
-        _probe(wiring, n, deadline)
-    while len({arrival.event_id for arrival in arrivals(part.received_log, kind="Probe")}) < PROBES:
+    missing = {f"probe-{number}" for number in range(PROBES)}
+    while missing:
         if time.monotonic() > deadline:
             raise TimeoutError("the consumer was not assigned its queues")
-        time.sleep(0.1)
-
-
-def _probe(wiring: Wiring, number: int, deadline: float) -> None:
-    """Send a probe. RabbitMQ returns it until a consumer has declared its queue."""
-    while True:
-        try:
-            wiring.events.publish(Probe(aggregate_id=f"probe-{number}"))
-        except EventPublishError:
-            if time.monotonic() > deadline:
-                raise
-            time.sleep(0.1)
-        else:
-            return
+        # They are repeated, because RabbitMQ discards them until the consumer has bound its queues.
+        for aggregate_id in missing:
+            with contextlib.suppress(EventPublishError):
+                wiring.events.publish(Probe(aggregate_id=aggregate_id))
+        time.sleep(_PROBE_INTERVAL_SECONDS)
+        missing -= {arrival.aggregate_id for arrival in arrivals(part.received_log, kind="Probe")}
 
 
 def _place_and_change(wiring: Wiring, eager: EagerOutboxPublisher) -> None:

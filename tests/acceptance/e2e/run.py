@@ -83,7 +83,8 @@ def run_part(
             _wait_for_arrivals(part)
         return _figures(part, wiring)
     finally:
-        wiring.outbox.metadata.drop_all(wiring.engine)
+        # The other outboxes of the database share the table outbox_destination.
+        wiring.outbox.metadata.drop_all(wiring.engine, [wiring.outbox, wiring.orders])
         wiring.engine.dispose()
 
 

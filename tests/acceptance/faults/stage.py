@@ -3,7 +3,7 @@
 import datetime as dt
 import secrets
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Self
 
@@ -110,13 +110,16 @@ class Stage:
     @contextmanager
     def built(self) -> Iterator[None]:
         """Create the tables, and drop them on exit."""
-        accounts, _ = self.tables()
+        accounts, outbox = self.tables()
         engine = self.judges_engine()
+        # All stages share this table, so it stays, and another may be creating it right now.
+        with suppress(sa.exc.DBAPIError):
+            accounts.metadata.tables["outbox_destination"].create(engine, checkfirst=True)
         accounts.metadata.create_all(engine)
         try:
             yield
         finally:
-            accounts.metadata.drop_all(engine)
+            accounts.metadata.drop_all(engine, [accounts, outbox])
 
 
 def seconds_of(value: dt.datetime) -> float:

@@ -57,7 +57,7 @@ def remember(event: OrderPaid):
 
 
 if group:  # for `topics create`
-    app.subscriber("remember")(remember)
+    app.subscriber("remember", topic=TOPIC)(remember)
 
 
 def publish(first):

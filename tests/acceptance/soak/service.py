@@ -28,6 +28,7 @@ app = Application.service(
     engine.url.database,
     engine,
     metadata=shop.Base.metadata,
+    events=[shop.Charged, shop.OrderPlaced, shop.OrderPaid, shop.ReminderDue, shop.CheckoutEnded],
     routers=[shop.router],
     archive=True,
     roles="write",
@@ -41,6 +42,11 @@ app = Application.service(
     },
 )
 api = FastAPI(lifespan=app.lifespan)
+
+
+@app.subscriber("topic-reader", topic=engine.url.database)
+def read_topic(_event: shop.Charged) -> None:
+    """Keeps a consumer running in each worker. It receives every event, and drops it as its own."""
 
 
 def charge_account(key: str, work: IUnitOfWork) -> None:

@@ -140,7 +140,7 @@ def _misbehave(session: orm.Session) -> None:
 
 
 router = Router()
-router.saga(Checkout, concurrency=2)
+router.saga(Checkout, topic={PaymentOverdue: None}, concurrency=2)
 router.cron("sweeps", "* * * * *", lambda tick: Sweep(minute=int(tick.timestamp()) // 60))
 
 

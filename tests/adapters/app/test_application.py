@@ -383,14 +383,14 @@ def test_a_subscriber_that_exits_does_not_stop_the_subscribers_loop(engine):
     assert len(calls) == 2
 
 
-def test_a_topic_without_a_broker_fails_the_start_or_warns_if_there_are_subscribers(engine, caplog):
+def test_a_topic_without_a_broker_fails_the_start_even_with_subscribers(engine):
     app = an_app(engine, broker=None, topic="shop")
 
-    with pytest.raises(ConfigurationError, match="broker is None, so no one would receive"):
+    with pytest.raises(ConfigurationError, match="broker is None, so no other service"):
         app.start()
     recording(app)
-    with app:
-        assert "broker is None: events reach only the subscribers" in caplog.text
+    with pytest.raises(ConfigurationError, match="broker is None, so no other service"):
+        app.start()
 
 
 @pytest.mark.parametrize("arguments", [{}, {"group": "billing"}])

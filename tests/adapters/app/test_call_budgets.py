@@ -27,7 +27,7 @@ _BUDGETS = {
     },
     "sqlite": {
         "command": Budget(calls=1401, statements=4),
-        "delivery": Budget(calls=1248, statements=8),
+        "delivery": Budget(calls=1301, statements=9),
         "handler": Budget(calls=1355, statements=3),
     },
 }

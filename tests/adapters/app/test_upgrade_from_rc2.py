@@ -10,7 +10,7 @@ from sqlalchemy import orm
 from pragmatic_ddd.application.inbox import CachedInbox, once
 from pragmatic_ddd.errors import ConfigurationError, SubscriptionError
 from pragmatic_ddd_app import Application, Router, SessionScope
-from pragmatic_ddd_local import InMemoryEventManager, InMemoryInboxCache
+from pragmatic_ddd_local import InMemoryInboxCache
 from pragmatic_ddd_sqlalchemy import (
     SqlAlchemyInbox,
     SqlAlchemyWatermarkInbox,
@@ -75,14 +75,6 @@ def test_a_service_may_have_other_inbox_variables_and_empty_ones(unused_engine, 
     assert an_app(unused_engine).service_name == "shop"
 
 
-def test_an_event_manager_that_cannot_store_names_the_three_other_ways(unused_engine):
-    class RecordingEventManager(InMemoryEventManager):
-        pass
-
-    with pytest.raises(ConfigurationError, match=r"outbox_tester.*BrokerAdapter.*by hand"):
-        an_app(unused_engine, event_manager=RecordingEventManager)
-
-
 def test_a_service_defines_no_inbox_table(unused_engine):
     metadata = sa.MetaData()
 
@@ -94,6 +86,8 @@ def test_a_service_defines_no_inbox_table(unused_engine):
         "durable_saga",
         "durable_subscription",
         "durable_timer",
+        "outbox_destination",
+        "outbox_format",
         "outbox_message",
     ]
 

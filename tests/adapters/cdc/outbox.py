@@ -184,7 +184,7 @@ def an_outbox(url: sa.URL, connect_url, *, table="outbox_message", schema=None) 
             f'CREATE SCHEMA "{schema}" AUTHORIZATION {name}',
             f'GRANT USAGE ON SCHEMA "{schema}" TO {name}_cdc',
         )
-    store.table.create(engine)
+    store.table.metadata.create_all(engine)
     quoted = outbox.cdc._log.table.quoted('"' if is_postgresql else "`")
     outbox.sql(f"GRANT SELECT ON {quoted} TO {name}_cdc")
     try:

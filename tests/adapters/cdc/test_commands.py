@@ -114,7 +114,8 @@ def test_a_connector_is_applied_checked_and_removed(cli, deploy, outbox, driver,
     risks = "max_slot_wal_keep_size", "sync_binlog"
     assert all(finding["problem"].startswith(risks) for finding in findings), findings
     outbox.add("1")
-    eventually(app.cdc.confirm)
+    eventually(outbox.sent_ids)
+    assert outbox.store.cdc.confirm(outbox.store.cdc.waiting_ids()) == 1
     assert outbox.sent_ids() == ["1"]
 
     assert cli("cdc remove", typed="n\n").code == 1

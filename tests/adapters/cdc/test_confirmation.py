@@ -24,7 +24,7 @@ class Timeline:
 
     def round(self, sent):
         before, state = set(self.waiting), self.now
-        self.confirmations.confirm(state, sent)
+        self.waiting.difference_update(self.confirmations.passed(state, sent))
         self.confirmations.remember(self, state)
         return sorted(before - self.waiting)
 
@@ -32,9 +32,6 @@ class Timeline:
         if self.during_read:
             self.commit(self.during_read.pop())
         return sorted(row_id for row_id in self.waiting if row_id > after_id)[:limit]
-
-    def confirm(self, ids):
-        self.waiting.difference_update(ids)
 
     def state(self):
         return self.now

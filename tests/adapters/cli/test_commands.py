@@ -28,6 +28,7 @@ from tests.support.script import child_environment
 # The oldest supported typer imports names that click has deprecated.
 pytestmark = pytest.mark.filterwarnings("ignore:'click[.]:DeprecationWarning")
 
+OUTBOX_TABLES = ["outbox_message", "outbox_destination"]
 APP = (Path(__file__).parent / "programs" / "shop.py").read_text()
 
 
@@ -108,7 +109,7 @@ def test_every_command_works_with_only_a_url(cli, tmp_path, name, driver):
 
         call("status").assert_error(1, "does not exist")
         created = call("schema --create").json["created"]
-        assert created == ["outbox_message", "inbox_message", "inbox_watermark"]
+        assert created == [*OUTBOX_TABLES, "inbox_message", "inbox_watermark"]
         assert call("schema --create").json == {"created": []}
         engine = sa.create_engine(plain, poolclass=sa.NullPool)
         if name == "sqlite":
@@ -271,7 +272,7 @@ def test_an_application_is_imported_from_the_current_directory(cli, module, name
     assert "shop.db does not exist" in call("status").err
     created = call("schema --create").json["created"]
 
-    assert created == ["outbox_message", *(table.name for table in TABLES)]
+    assert created == [*OUTBOX_TABLES, *(table.name for table in TABLES), "outbox_format"]
     assert call("status").json["pending"] == 0
 
 

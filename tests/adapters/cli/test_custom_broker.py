@@ -40,7 +40,7 @@ class OnRedisLists(CustomBroker):
 def app(request, tmp_path, monkeypatch):
     router = Router()
 
-    @router.subscriber("note")
+    @router.subscriber("note", topic="steps")
     def note(event: Step): ...
 
     engine = sa.create_engine(f"sqlite:///{tmp_path}/shop.db")

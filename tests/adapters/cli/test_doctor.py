@@ -90,7 +90,7 @@ def test_an_event_that_the_code_cannot_decode_stops_a_deploy(cli, store, module,
 def test_the_lag_of_the_group_is_listed_for_each_topic(cli, store, monkeypatch, topic, group):
     arguments = {"broker": servers.redis_url(), "topic": topic, "group": group}
     app = app_on(store, roles="write", **arguments)
-    app.subscriber("packing", event_type=Paid)(lambda _: None)
+    app.subscriber("packing", event_type=Paid, topic=topic)(lambda _: None)
     monkeypatch.setitem(sys.modules, "lagging", types.SimpleNamespace(app=app))
     app.start(roles="consume")  # creates the group
     app.shutdown()
@@ -112,7 +112,7 @@ def test_the_lag_of_the_group_is_listed_for_each_topic(cli, store, monkeypatch, 
     [
         ("durable_delivery", "", "warning"),
         ("durable_delivery", "--roles consume", "error"),
-        ("durable_delivery", "--roles write", "ok"),
+        ("durable_delivery", "--roles write", "error"),
         ("outbox_message", "", "error"),
     ],
 )
@@ -147,7 +147,7 @@ def test_a_lag_without_the_prefetched_events_says_so(cli, store, monkeypatch):
     with a_space() as space:
         arguments = {"broker": space.client.url, "topic": space.exchange, "group": space.group}
         app = app_on(store, **arguments)
-        app.subscriber("packing", event_type=Paid)(lambda _: None)
+        app.subscriber("packing", event_type=Paid, topic=space.exchange)(lambda _: None)
         monkeypatch.setitem(sys.modules, "stuck", types.SimpleNamespace(app=app))
         # The application's own consumer would acknowledge the event once it is stored.
         config = RabbitMqConfig(url=space.client.url, consumer_group=space.group)
@@ -186,7 +186,7 @@ def test_expired_messages_are_an_error_although_the_code_lacks_the_role_consume(
 ):
     arguments = {"broker": servers.redis_url(), "topic": topic, "group": group}
     app = app_on(store, roles="write", **arguments)
-    app.subscriber("packing", event_type=Paid)(lambda _: None)
+    app.subscriber("packing", event_type=Paid, topic=topic)(lambda _: None)
     monkeypatch.setitem(sys.modules, "expired", types.SimpleNamespace(app=app))
     app.start(roles="write")
     app.event_manager.publish_all([Paid(aggregate_id=1, cents=cents) for cents in (1, 2, 3)])

@@ -167,7 +167,8 @@ def test_the_tables_are_created_only_on_request(cli):
     assert "durable" not in cli("schema --create").out
     assert cli("status --json").json["subscribers"] == []
     assert cli("schema --create --durable --json").json["created"] == [
-        table.name for table in TABLES
+        *(table.name for table in TABLES),
+        "outbox_format",
     ]
     assert "CREATE TABLE durable_queue" in cli("schema --dialect mysql --durable").out
 

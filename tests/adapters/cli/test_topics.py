@@ -53,7 +53,7 @@ def shop(tmp_path, monkeypatch, cli):
         shop.billed = []
         if consumes:
 
-            @shop.app.subscriber("bill")
+            @shop.app.subscriber("bill", topic=shop.topic if broker else None)
             def bill(event: Paid):
                 shop.billed.append(event.aggregate_version)
 
@@ -104,6 +104,14 @@ def test_rocketmq_gets_ordered_topics_and_a_group_once(shop, cli):
 
 
 @pytest.mark.service("rocketmq")
+def test_subscribers_of_own_events_get_no_group(shop):
+    shop.on(f"rocketmq://{servers.rocketmq_name_server()}", consumes=False)
+    shop.app.subscriber("bill", event_type=Paid)(lambda _: None)
+
+    assert shop.create("--from start") == {shop.topic: "created"}
+
+
+@pytest.mark.service("rocketmq")
 def test_a_publisher_gets_no_group_and_keeps_its_topic(shop, cli):
     create_topic(shop.topic, 2)
     shop.on(f"rocketmq://{servers.rocketmq_name_server()}", consumes=False)
@@ -150,10 +158,10 @@ def test_options_that_do_not_fit_rocketmq_create_nothing(shop, cli, option, prob
     assert set(shop.create("--dry-run").values()) == {"missing"}
 
 
-def pay(shop, version):
-    with shop.app.session() as session, session.begin():
+def pay(publisher, version):
+    with publisher.session() as session, session.begin():
         event = Paid(aggregate_id="order-1").placed_at(version, 0)
-        shop.app.outbox.recorder(session).record("shop.order", "order-1", event)
+        publisher.outbox.recorder(session).record("shop.order", "order-1", event)
 
 
 @pytest.mark.service("rocketmq")
@@ -164,13 +172,24 @@ def test_from_sets_where_a_new_group_begins_and_never_moves_it(shop, start, othe
     name_server = servers.rocketmq_name_server()
     shop.on(f"rocketmq://{name_server}", **{"rocketmq.sender": "builtin"})
     create_topic(shop.topic, 2)
+    engine = sa.create_engine("sqlite:///orders.db", poolclass=sa.NullPool)
+    metadata = sa.MetaData()
+    publisher = Application.service(
+        "orders",
+        engine,
+        metadata=metadata,
+        events=[Paid],
+        broker=f"rocketmq://{name_server}",
+        topic=shop.topic,
+        settings={"rocketmq.sender": "builtin"},
+    )
+    metadata.create_all(engine)
 
     def publish(*versions):
-        shop.app.start(roles=["relay"])
-        for version in versions:
-            pay(shop, version)
-        wait_until_stored(name_server, shop.topic, versions[-1])
-        shop.app.shutdown()
+        with publisher:
+            for version in versions:
+                pay(publisher, version)
+            wait_until_stored(name_server, shop.topic, versions[-1])
 
     def positions():
         return [queue.position_of(shop.group) for queue in queues_in(name_server, shop.topic)]

@@ -78,6 +78,8 @@ def test_the_failed_page_links_to_the_brokers_dead_letters_without_connecting(st
             group="g",
         )
 
+        app.subscriber("notes", event_type=Step, topic="other")(lambda _: None)
+
         page = visitor_of(app).get("/failed")
 
         assert select.select([broker], [], [], 0)[0] == []

@@ -9,7 +9,6 @@ import sqlalchemy as sa
 from confluent_kafka import ConsumerGroupTopicPartitions, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, OffsetSpec
 
-from pragmatic_ddd.application.events.positions import has_older_backlog
 from pragmatic_ddd.ports.consumer import EVERYBODY
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_kafka.messages import outgoing
@@ -107,15 +106,6 @@ class TestKafka(ExpiryTests):
 
         with worker.application():
             worker.wait_for(3)
-
-    def test_an_old_backlog_in_one_partition_does_not_hide_a_loss_in_another(self, tmp_path):
-        worker = self.worker_without_position(tmp_path)
-        self.publish(worker, 4, days_ago=1, partition=1)
-
-        with worker.application(roles="write") as app:
-            assert has_older_backlog(app.event_manager, worker.topic, dt.timedelta(days=20))
-            _result(self.admin.delete_records([TopicPartition(worker.topic, 1, 1)]))
-            assert not has_older_backlog(app.event_manager, worker.topic, dt.timedelta(days=20))
 
     def test_static_members_leave_if_they_find_the_loss_only_after_joining(
         self, tmp_path, monkeypatch

@@ -71,3 +71,9 @@ def broker(request):
 def engine(tmp_path):
     with database("sqlite", tmp_path) as engine:
         yield engine
+
+
+@pytest.fixture
+def other_engine(tmp_path_factory):
+    with database("sqlite", tmp_path_factory.mktemp("other")) as engine:
+        yield engine

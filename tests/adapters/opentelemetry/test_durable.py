@@ -9,14 +9,19 @@ from opentelemetry import trace
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
+from pragmatic_ddd import Job
 from pragmatic_ddd.application.outbox.relay.loop import RelayPace
-from pragmatic_ddd_app import Retry, RetryLater
+from pragmatic_ddd_app import Retry, RetryLater, enqueue
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from tests.adapters.app.shop import Order, Paid, Shipped, an_app, column, database
 from tests.adapters.opentelemetry.test_tracing import ids, parents, pay
 from tests.adapters.pytest_plugin import library
 
 _SOON = dt.timedelta(milliseconds=1)
+
+
+class Mail(Job, name="traces.mail"):
+    pass
 
 
 def app_on(engine, *, is_async=False, **options):
@@ -79,6 +84,23 @@ def test_each_attempt_and_its_events_continue_the_trace(
     assert len({span.context.trace_id for span in everything}) == 1
     assert len(traces.spans("send")) == 2
     assert not [record for record in caplog.records if "opentelemetry" in record.name]
+
+
+@pytest.mark.service("redis")
+@pytest.mark.parametrize("broker", ["redis"], indirect=True)
+def test_a_local_job_continues_the_trace_without_the_broker(engine, traces, broker):
+    app = app_on(engine, events=[Mail], **broker)
+    app.subscriber("mail", event_type=Mail)(lambda _: None)
+
+    with app:
+        with traces.request() as request, app.session() as session, session.begin():
+            enqueue(session, Mail())
+        (span,) = traces.wait_for("process")
+
+    assert parents([span]) == [ids(request.get_span_context())]
+    assert span.name == "process traces.mail"
+    assert span.attributes["messaging.system"] == "pragmatic_ddd"
+    assert traces.spans("send") == []
 
 
 @pytest.mark.parametrize("orders", [1, 2])

@@ -20,11 +20,13 @@ from pragmatic_ddd.application.outbox import EventEncoding, OutboxRelay, OutboxR
 from pragmatic_ddd.application.outbox.sending.ordered import is_pipelined, publishes_runs
 from pragmatic_ddd.errors import EventRejectedError, SubscriptionError
 from pragmatic_ddd.ports import Receipt
+from pragmatic_ddd_app import Application
+from pragmatic_ddd_app.wiring.format_record import check_migrated
 from pragmatic_ddd_local import InMemoryEventManager, ThreadPoolEventManager
 from pragmatic_ddd_local.durable_event_manager import DurableEventManager
 from pragmatic_ddd_opentelemetry import Tracing
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
-from tests.adapters.app.shop import Order, Paid, Shipped, an_app, column
+from tests.adapters.app.shop import Base, Order, Paid, Shipped, an_app, column
 from tests.support import servers
 from tests.support.brokers import catalogue
 from tests.support.databases import start_in_wal_mode
@@ -70,6 +72,13 @@ def relayed_by_hand(app, manager_class, handler):
         yield
 
 
+def a_receiver(engine, handler, **broker):
+    """Return another service that consumes the shop's topic."""
+    app = Application.service("warehouse", engine, metadata=Base.metadata, events=[Paid], **broker)
+    app.subscriber("packing", event_type=Paid, topic=broker["topic"])(handler)
+    return app
+
+
 def stored_headers(engine):
     rows = column(engine, "SELECT headers FROM outbox_message ORDER BY id")
     return [json.loads(headers or "{}") for headers in rows]
@@ -93,9 +102,11 @@ def parents(spans):
     [pytest.param(name, marks=pytest.mark.service(name)) for name in ("redis", "kafka")],
     indirect=True,
 )
-def test_each_request_is_one_trace_over_a_broker_on_both_paths(engine, traces, broker):
+def test_each_request_is_one_trace_over_a_broker_on_both_paths(
+    engine, other_engine, traces, broker
+):
     app, received, requests = an_app(engine, **broker), [], []
-    app.subscriber("packing", event_type=Paid)(lambda event: received.append(origin_of(event)))
+    receiver = a_receiver(other_engine, lambda event: received.append(origin_of(event)), **broker)
 
     def request(order_id):
         with traces.request() as span:
@@ -106,13 +117,15 @@ def test_each_request_is_one_trace_over_a_broker_on_both_paths(engine, traces, b
     request(2)
     relay = app._lifecycle.relay_application()
     _, manager, *_ = relay.lifecycles
+    check_migrated(app._lifecycle.wiring, broker["group"])  # as the skipped start would
     with manager:
         assert is_pipelined(relay.relay.publisher)
         relay.relay.run_once()
-    app.start(roles=["write", "consume"])  # no relay, so the eager publisher sends
+    app.start(roles=["write"])  # no relay, so the eager publisher sends
     try:
         request(3)
-        sends, processes = traces.wait_for("send", 3), traces.wait_for("process", 3)
+        with receiver:
+            sends, processes = traces.wait_for("send", 3), traces.wait_for("process", 3)
     finally:
         app.shutdown()
 
@@ -134,15 +147,16 @@ def test_each_request_is_one_trace_over_a_broker_on_both_paths(engine, traces, b
         pytest.param("rocketmq", marks=[pytest.mark.service("rocketmq"), pytest.mark.slow]),
     ],
 )
-def test_the_trace_crosses_the_other_brokers(engine, traces, name):
+def test_the_trace_crosses_the_other_brokers(engine, other_engine, traces, name):
     topic, url = f"traces-{secrets.token_hex(6)}", servers.rabbitmq_url()
     if name == "rocketmq":
         url = f"rocketmq://{servers.rocketmq_name_server()}"
     catalogue.broker(name).create_topic(topic)
-    app = an_app(engine, broker=url, topic=topic, group=f"group-{topic}")
-    app.subscriber("packing", event_type=Paid)(lambda _: None)
+    broker = {"broker": url, "topic": topic, "group": f"group-{topic}"}
+    app = an_app(engine, **broker)
+    receiver = a_receiver(other_engine, lambda _: None, **broker)
 
-    with app, traces.request() as request:
+    with receiver, app, traces.request() as request:
         pay(app)
         (send,), (process,) = traces.wait_for("send"), traces.wait_for("process")
 

@@ -13,10 +13,8 @@ def an_application(space, folder, **arguments):
     """Yield an application that has not been started."""
     engine, metadata = sa.create_engine(f"sqlite:///{folder}/a.db"), sa.MetaData()
     defaults = {"broker": space.client.url, "topic": space.exchange, "group": space.group}
-    events = [OrderPlaced, OrderPaid]
-    app = Application.service(
-        "shop", engine, metadata=metadata, events=events, **(defaults | arguments)
-    )
+    defaults["events"] = [OrderPlaced, OrderPaid]
+    app = Application.service("shop", engine, metadata=metadata, **(defaults | arguments))
     metadata.create_all(engine)
     try:
         yield app

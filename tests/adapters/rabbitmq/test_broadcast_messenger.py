@@ -5,7 +5,6 @@ from collections.abc import Iterator
 import pytest
 
 from pragmatic_ddd.application.broadcast import BrokerBroadcastMessenger
-from pragmatic_ddd.errors import BroadcastSendError
 from pragmatic_ddd.ports import ITopicResolver
 from pragmatic_ddd.testing.broadcast_messenger import BroadcastMessengerContract, an_envelope
 from pragmatic_ddd_orjson import OrjsonEventSerializer
@@ -36,8 +35,9 @@ class TestRabbitMq(BroadcastMessengerContract):
         with receivers(destinations, manager_at) as received:
             yield received
 
-    def test_a_message_that_no_queue_is_bound_for_is_not_confirmed(
+    def test_a_message_that_no_queue_is_bound_for_is_discarded(
         self, messenger: BrokerBroadcastMessenger, destinations: tuple[str, str]
     ) -> None:
-        with pytest.raises(BroadcastSendError, match=destinations[0]):
-            messenger.send(destinations[0], an_envelope())
+        receipt = messenger.send(destinations[0], an_envelope())
+
+        assert receipt.text.startswith("discarded:")

@@ -13,7 +13,7 @@ import pytest
 from pragmatic_ddd.application.configuration import MappingConfigurationSource
 from pragmatic_ddd.application.events import ConfigurableTopicResolver
 from pragmatic_ddd.application.metrics import NoMetrics
-from pragmatic_ddd.errors import EventPublishError
+from pragmatic_ddd.errors import PartitionUnavailableError
 from pragmatic_ddd.ports import IEventMetrics
 from pragmatic_ddd.testing.broker import BrokerContract, BrokerEngineContract
 from pragmatic_ddd.testing.broker.binding import (
@@ -21,7 +21,7 @@ from pragmatic_ddd.testing.broker.binding import (
     ContractOutbox,
     Stored,
 )
-from pragmatic_ddd.testing.event_manager import EventManagerContract
+from pragmatic_ddd.testing.event_manager import EventManagerContract, a_parcel
 from pragmatic_ddd_rabbitmq import RabbitMqEventManager
 from pragmatic_ddd_rabbitmq.messages import text_of
 from tests.adapters.rabbitmq.any_client import Found
@@ -134,7 +134,7 @@ class _RabbitMq(EventManagerContract, BrokerContract, BrokerEngineContract):
     works_in_process = False
     largest_body_bytes = _LARGEST_BODY_BYTES
     misnamed_topic = "amq.events"
-    error_of_missing_topic = EventPublishError  # no queue is bound to it
+    error_of_missing_topic = PartitionUnavailableError  # no queue is bound to it
     keeps_for_new_groups = False  # an exchange keeps nothing
     settings: ClassVar[dict[str, Any]] = {}
 
@@ -146,6 +146,17 @@ class _RabbitMq(EventManagerContract, BrokerContract, BrokerEngineContract):
     @pytest.fixture
     def unauthorised(self, broker: RabbitMqUnderTest) -> RabbitMqEventManager:
         return broker.manager(login="restricted")
+
+    def test_missing_topic_is_created_or_is_a_retryable_error(self, broker, stored) -> None:
+        """The exchange is created, but it has no queue, so only an expected event fails."""
+        manager = broker.manager(topic=f"{broker.topic}-missing")
+        manager.start()
+        message = stored(a_parcel())
+        assert manager.publish_stored(message).text.startswith("discarded")
+
+        manager.expect_subscribers([message.event_type])
+        with pytest.raises(self.error_of_missing_topic):
+            manager.publish_stored(message)
 
     @pytest.fixture
     def stored(self) -> Stored:

@@ -91,7 +91,7 @@ def test_an_application_without_subscribers_may_use_the_name(space, tmp_path):
 
 def test_doctor_reports_the_clash_of_an_application_with_subscribers(space, tmp_path):
     with an_application(space, tmp_path, group=space.exchange) as app:
-        app.subscriber("packing", event_type=OrderPaid)(lambda _: None)
+        app.subscriber("packing", event_type=OrderPaid, topic=space.exchange)(lambda _: None)
         (finding,) = [finding for result in app.run_checks() for finding in result.findings]
 
     assert "rename the consumer group" in finding.fix

@@ -16,6 +16,7 @@ from pragmatic_ddd.errors import (
     BrokerUnavailableError,
     EventPublishError,
     EventRejectedError,
+    PartitionUnavailableError,
 )
 from pragmatic_ddd.ports import OutboxMessage, Receipt
 from pragmatic_ddd_rabbitmq import RabbitMqEventManager, TopologyMode, confirms
@@ -103,12 +104,13 @@ def test_a_body_of_many_frames_arrives_whole(events: RabbitMqEventManager, space
     assert found.body == payload
 
 
-def test_an_unroutable_event_fails(space: Space) -> None:
+def test_an_unroutable_event_with_an_expected_subscriber_fails(space: Space) -> None:
     message = a_stored_event()
     with an_event_manager(space.exchange) as events:
+        events.expect_subscribers([message.event_type])
         with pytest.raises(EventPublishError, match=r"NO_ROUTE.*no queue is bound") as caught:
             events.publish_stored(message)
-        assert type(caught.value) is EventPublishError
+        assert type(caught.value) is PartitionUnavailableError
         assert caught.value.retryable
 
         space.keep_everything()
@@ -123,10 +125,11 @@ def test_only_the_unroutable_events_of_a_batch_fail(space: Space) -> None:
         messages[number] = attrs.evolve(messages[number], event_type="shop.order.lost")
 
     with an_event_manager(space.exchange) as events:
+        events.expect_subscribers(["shop.order.lost"])
         answers = events.publish_many(messages)
 
     for number, answer in enumerate(answers):
-        assert type(answer) is (EventPublishError if number % 3 == 0 else Receipt)
+        assert type(answer) is (PartitionUnavailableError if number % 3 == 0 else Receipt)
     assert ids_in(space, queue) == [
         message.message_id for number, message in enumerate(messages) if number % 3
     ]
@@ -146,14 +149,15 @@ def test_a_batch_is_sent_in_order_and_each_is_confirmed(
 
 @pytest.mark.parametrize("topology", list(TopologyMode))
 def test_an_unknown_exchange_is_declared_or_fails(topology: TopologyMode, space: Space) -> None:
-    with (
-        an_event_manager(space.exchange, topology=topology) as events,
-        pytest.raises(EventPublishError) as caught,
-    ):
-        events.publish_stored(a_stored_event())
+    message = a_stored_event()
+    with an_event_manager(space.exchange, topology=topology) as events:
+        events.expect_subscribers([message.event_type])
+        with pytest.raises(EventPublishError) as caught:
+            events.publish_stored(message)
 
-    assert type(caught.value) is EventPublishError
-    expected = "no queue is bound" if topology is TopologyMode.DECLARE else "no exchange"
+    is_declared = topology is TopologyMode.DECLARE
+    assert type(caught.value) is (PartitionUnavailableError if is_declared else EventPublishError)
+    expected = "no queue is bound" if is_declared else "no exchange"
     assert expected in str(caught.value)
 
 
@@ -520,11 +524,13 @@ def test_a_deleted_exchange_is_declared_again_and_its_events_wait_for_a_queue(
     with an_event_manager(space.exchange) as events:
         events.publish_stored(a_stored_event())
         space.client.delete([], [space.exchange])
+        events.expect_subscribers([message.event_type])
 
-        for said in ("no exchange", "no queue is bound"):
+        errors = {"no exchange": EventPublishError, "no queue is bound": PartitionUnavailableError}
+        for said, kind in errors.items():
             with pytest.raises(EventPublishError, match=said) as caught:
                 events.publish_stored(message)
-            assert type(caught.value) is EventPublishError
+            assert type(caught.value) is kind
         space.client.bind(queue, space.exchange, "#")
         events.publish_stored(message)
 

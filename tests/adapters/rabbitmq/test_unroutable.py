@@ -1,68 +1,87 @@
-"""Events that no queue is bound for, and the setting ``rabbitmq.unroutable``."""
+"""An event that no queue is bound for is discarded, and a command waits."""
+
+import logging
 
 import attrs
 import pytest
 
-from pragmatic_ddd.errors import EventPublishError
+from pragmatic_ddd import Job
+from pragmatic_ddd.errors import EventPublishError, PartitionUnavailableError
+from pragmatic_ddd.ports.timers import TICK_AGGREGATE_TYPE
+from pragmatic_ddd_app import enqueue
 from pragmatic_ddd_local import CountingMetrics
 from pragmatic_ddd_rabbitmq import TopologyMode
 from tests.adapters.rabbitmq.application import an_application, record
 from tests.support.shops.events import OrderPaid, OrderPlaced
-from tests.support.shops.rabbitmq import a_config, a_stored_event, an_event_manager, an_order_paid
+from tests.support.shops.rabbitmq import a_stored_event, an_event_manager, an_order_paid
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.service("rabbitmq")
 
-DISCARDING = {"rabbitmq.unroutable": "discard"}
+
+class Charge(Job, name="unroutable.charge"):
+    pass
 
 
-def test_by_default_the_error_names_the_setting(space):
-    with an_event_manager(space.exchange) as events:
-        with pytest.raises(EventPublishError, match=r"rabbitmq\.unroutable = discard"):
-            events.publish(an_order_paid())
-        (result,) = events.publish_many([a_stored_event()])
+@pytest.mark.parametrize("shares_topic", [False, True])
+def test_own_subscribers_get_discarded_events(space, tmp_path, caplog, shares_topic):
+    events, paid = [OrderPlaced(aggregate_id="order-1"), an_order_paid()], []
+    with an_application(space, tmp_path) as app:
+        topic = space.exchange if shares_topic else None
+        app.subscriber("packing", event_type=OrderPaid, topic=topic)(paid.append)
 
-    assert "rabbitmq.unroutable = discard" in str(result)
-
-
-def test_a_discarded_event_does_not_block_its_aggregate(space, tmp_path):
-    placed, paid = OrderPlaced(aggregate_id="order-1"), []
-    with an_application(space, tmp_path, settings=DISCARDING) as app:
-        app.subscriber("packing", event_type=OrderPaid)(paid.append)
-
-        with app:
-            record(app, placed)
-            record(app, an_order_paid())
-            eventually(lambda: len(paid) == 1)
-
-        assert "discarded" in str(app.store.find(placed.event_id))
-
-
-def test_an_event_waits_for_the_first_start_of_the_applications_own_worker(space, tmp_path):
-    event, paid = an_order_paid(), []
-    settings = DISCARDING | {"outbox.backoff-base": "50ms", "outbox.poll-interval": "50ms"}
-    with an_application(space, tmp_path, settings=settings) as app:
-        app.subscriber("packing", event_type=OrderPaid)(paid.append)
-
-        app.start(roles=["write"])
+        app.start(roles=["write"])  # so that no queue is bound yet
         try:
-            record(app, event)
-            eventually(lambda: "no queue is bound" in str(app.store.find(event.event_id)))
+            for event in events:
+                record(app, event)
+            eventually(lambda: "discarded" in str(app.store.find(events[1].event_id)))
         finally:
             app.shutdown()
-
-        assert "discarded" not in str(app.store.find(event.event_id))
         with app:
             eventually(lambda: len(paid) == 1)
+
+    assert not [entry for entry in caplog.records if entry.levelno >= logging.WARNING]
+
+
+def test_a_command_waits_for_its_queue_without_using_attempts(space, tmp_path):
+    command, other = Charge(aggregate_id="order-1"), an_order_paid()
+    settings = {
+        "event.topic.unroutable.charge": space.exchange,
+        "outbox.max-attempts": 1,
+        "outbox.backoff-base": "20ms",
+        "outbox.poll-interval": "20ms",
+    }
+    with an_application(space, tmp_path, events=[Charge, OrderPaid], settings=settings) as app, app:
+        with app.session() as session, session.begin():
+            enqueue(session, command)
+        record(app, other)
+        eventually(lambda: "no queue is bound" in str(app.store.find(command.event_id)))
+        eventually(lambda: "discarded" in str(app.store.find(other.event_id)))
+
+        queue = space.queue(f"{space.exchange}-payments", Charge.event_type)
+        assert app.wait_until_idle()
+
+    assert len(space.client.messages(queue)) == 1
+
+
+@pytest.mark.parametrize("aggregate_type", ["newer.charge", TICK_AGGREGATE_TYPE])
+def test_a_command_that_the_sender_does_not_know_waits_too(space, aggregate_type):
+    message = a_stored_event(event_type="newer.charge", aggregate_type=aggregate_type)
+
+    with an_event_manager(space.exchange) as events:
+        (result,) = events.publish_many([message])
+
+    assert isinstance(result, PartitionUnavailableError)
 
 
 def test_discarded_events_are_counted_and_logged_once_per_type(space, caplog):
+    caplog.set_level(logging.INFO, "pragmatic_ddd")
     space.client.exchange(space.exchange)
     queue = space.queue(f"{space.exchange}-kept", "shop.order.kept")
     metrics = CountingMetrics()
     types = ["shop.order.paid", "shop.order.kept", "shop.order.paid", "shop.order.placed"]
 
-    manager = attrs.evolve(an_event_manager(space.exchange, unroutable="discard"), metrics=metrics)
+    manager = attrs.evolve(an_event_manager(space.exchange), metrics=metrics)
     with manager:
         receipts = manager.publish_many(
             [a_stored_event(event_type=event_type) for event_type in types]
@@ -75,12 +94,12 @@ def test_discarded_events_are_counted_and_logged_once_per_type(space, caplog):
     assert [
         metrics.count("event_discarded", event_type=event_type) for event_type in types[1:]
     ] == [0, 3, 1]
-    warnings = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
-    assert [text.split()[1] for text in warnings] == ["shop.order.paid", "shop.order.placed"]
+    logged = [entry.args[1] for entry in caplog.records if "discards" in entry.getMessage()]
+    assert logged == ["shop.order.paid", "shop.order.placed"]
 
 
 def test_a_missing_exchange_is_still_an_error(space):
-    manager = an_event_manager(space.exchange, unroutable="discard", topology=TopologyMode.TRUST)
+    manager = an_event_manager(space.exchange, topology=TopologyMode.TRUST)
 
     with manager, pytest.raises(EventPublishError, match="no exchange"):
         manager.publish(an_order_paid())
@@ -91,7 +110,6 @@ def test_an_event_with_a_known_subscriber_is_not_discarded(space):
     space.queue(space.group)  # without a binding
     manager = an_event_manager(
         space.exchange,
-        unroutable="discard",
         topology=TopologyMode.TRUST,
         consumer_group=space.group,
     )
@@ -102,8 +120,3 @@ def test_an_event_with_a_known_subscriber_is_not_discarded(space):
             manager.publish(an_order_paid())
         with pytest.raises(EventPublishError, match="no queue is bound"):
             manager.publish(OrderPlaced(aggregate_id="order-1"), subscriber="billing")
-
-
-def test_an_unknown_value_is_rejected():
-    with pytest.raises(ValueError, match="unroutable = 'drop': must be one of fail, discard"):
-        a_config(unroutable="drop")

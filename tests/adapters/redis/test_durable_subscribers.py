@@ -38,7 +38,7 @@ def test_switching_over_and_back_handles_each_event_once_and_in_order(tmp_path) 
 
     def application(settings=None) -> Application[sa.Engine]:
         app = service.application(settings=settings)
-        app.subscriber("journal", event_type=Counted)(journal)
+        app.subscriber("journal", event_type=Counted, topic=service.name)(journal)
         return app
 
     def publish(manager, *numbers: int, until: int) -> None:

@@ -1,13 +1,11 @@
 """A group that was deleted, and entries that were trimmed unread."""
 
-import datetime as dt
 import time
 
 import pytest
 
 from pragmatic_ddd_redis import RedisConfig
 from pragmatic_ddd_redis.positions import RedisPositions
-from pragmatic_ddd_redis.topology import streams_of
 from tests.broker_suites.lost_positions import ExpiryTests, a_message, printed_commands
 from tests.support import servers
 from tests.support.shops.redis import a_client, an_event_manager, forget, major_version, unique
@@ -15,27 +13,21 @@ from tests.support.shops.redis import a_client, an_event_manager, forget, major_
 pytestmark = pytest.mark.service("redis")
 
 
-@pytest.mark.parametrize("trimmed", ["acknowledged", "pending", "unread"])
-def test_an_old_backlog_in_one_stream_does_not_hide_a_loss_in_another(trimmed):
+def test_the_backlog_includes_an_entry_until_it_is_acknowledged():
     topic = unique("backlog")
-    behind, busy = streams_of(topic, 2)
-    config = RedisConfig(url=servers.redis_url(), consumer_group="shop", partitions=2)
+    positions = RedisPositions(RedisConfig(url=servers.redis_url(), consumer_group="shop"))
     with a_client() as client:
-        for stream in (behind, busy):
-            client.xgroup_create(stream, "shop", "0", mkstream=True)
-        client.xadd(behind, {"number": 1}, id="1-0")
-        entry_id = client.xadd(busy, {"number": 2})
-        if trimmed != "unread":
-            client.xreadgroup("shop", "worker", {busy: ">"})
-        if trimmed == "acknowledged":
-            client.xack(busy, "shop", entry_id)
-        client.xtrim(busy, maxlen=0, approximate=False)
-
-        has_everything = RedisPositions(config).has_older_backlog(topic, dt.timedelta(days=1))
-        counts_trimmed_entries = major_version(client) >= 7
+        client.xadd(topic, {"number": 1}, id="0-5")
+        without_group = positions.backlog(topic)
+        client.xgroup_create(topic, "shop", "0")
+        client.xreadgroup("shop", "worker", {topic: ">"})
+        pending = positions.backlog(topic)
+        client.xack(topic, "shop", "0-5")
+        acknowledged = positions.backlog(topic)
         forget(client, topic)
 
-    assert has_everything == (trimmed == "acknowledged" and counts_trimmed_entries)
+    assert without_group == {topic: range(6)}  # a new group starts at the oldest entry
+    assert (pending, acknowledged) == ({topic: range(5, 6)}, {})
 
 
 class TestRedis(ExpiryTests):

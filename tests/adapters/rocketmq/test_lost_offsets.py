@@ -18,6 +18,7 @@ from tests.broker_suites.lost_positions import LostPositionTests, printed_comman
 from tests.services import admin, remoting
 from tests.services.rocketmq import broker_port, name_server_port
 from tests.services.rocketmq_cluster import run_mqadmin
+from tests.support.durable.service import Echo
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.service("rocketmq")
@@ -106,8 +107,8 @@ class TestRocketMq(LostPositionTests):
         worker = self.worker_without_position(tmp_path)
         new_topic = f"{worker.topic}-new"
         admin.create_topic(new_topic, 1)
-        app = worker.application()
-        app.subscriber("audit", event_type=Counted, topic=new_topic)(lambda event: None)
+        app = worker.application(events=[Counted, Echo])
+        app.subscriber("audit", event_type=Echo, topic=new_topic)(lambda event: None)
 
         with app:
             printed_commands(app)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from pragmatic_ddd.application.events.positions import intact_topics
+from pragmatic_ddd.application.events.positions import positions_of
 from pragmatic_ddd.errors import PartitionUnavailableError
 from pragmatic_ddd_rocketmq.config import remoting_client
 from pragmatic_ddd_rocketmq.topology import java_hash_code, jump_consistent_hash
@@ -57,17 +57,16 @@ def test_the_native_sender_holds_them_too(topic):
         assert _is_sent(manager, 0)
 
 
-def test_unread_messages_are_known_to_be_kept_only_with_a_valid_position(topic):
+def test_the_backlog_of_a_queue_starts_at_its_position_or_its_first_message(topic):
     group = unique("billing")
     admin.create_consumer_group(group)
     manager = an_event_manager(topic, consumer_group=group)
     first, second = queues_of(remoting_client(a_config()), topic)[:2]
     first.append(b"{}", {})
     second.append(b"{}", {})
-    assert not intact_topics(manager, [topic])
+    positions = positions_of(manager)
+    assert list(positions.backlog(topic).values()) == [range(1), range(1)]
 
-    first.store_position(group, 0)
-    assert intact_topics(manager, [topic])
-
-    first.store_position(group, 5)  # the broker has lost the end of its log
-    assert not intact_topics(manager, [topic])
+    first.store_position(group, 1)
+    second.append(b"{}", {})
+    assert list(positions.backlog(topic).values()) == [range(2)]

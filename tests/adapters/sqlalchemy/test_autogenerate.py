@@ -39,6 +39,7 @@ _NAMING = {
 }
 _DEFINITIONS = {
     library.outbox_table: library.ddl,
+    library.outbox_destination_table: library.outbox_destination_ddl,
     library.outbox_archive_table: library.outbox_archive_ddl,
     library.inbox_table: library.inbox_ddl,
     library.watermark_table: library.watermark_ddl,
@@ -136,7 +137,8 @@ def live_ddl(engine, schema=None):
                 continue
             if engine.name == "sqlite":
                 query = "SELECT sql FROM sqlite_master WHERE tbl_name = ? AND sql IS NOT NULL"
-                text = "\n".join(run(query, (name,)).scalars())
+                # SQLite appends an added column to the line of the last one.
+                text = "\n".join(run(query, (name,)).scalars()).replace(", is_job", "\n\tis_job")
             else:
                 text = run(f"SHOW CREATE TABLE {name}").one()[1]
             described[name] = sorted(line.strip(", ") for line in text.splitlines())
@@ -315,8 +317,8 @@ def test_operations_can_be_applied_without_a_revision(name, tmp_path):
     with database(name, tmp_path) as engine:
         with engine.begin() as connection:
             context = MigrationContext.configure(connection)
-            create, modify = produce_migrations(context, metadata).upgrade_ops.ops
-            for operation in (create, *modify.ops):
+            *creations, modify = produce_migrations(context, metadata).upgrade_ops.ops
+            for operation in (*creations, *modify.ops):
                 Operations(context).invoke(operation)
 
         library.validate_schema(engine, table)

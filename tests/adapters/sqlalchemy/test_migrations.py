@@ -1,4 +1,4 @@
-"""A revision that calls ``create_tables`` leaves nothing for autogenerate to do."""
+"""A revision that creates and upgrades the tables leaves nothing for autogenerate to do."""
 
 import pytest
 import sqlalchemy as sa
@@ -19,7 +19,7 @@ _NAMING = {
     "pk": "pk_%(table_name)s",
 }
 _REVISION = """
-from pragmatic_ddd_sqlalchemy.migrations import create_tables, drop_tables
+from pragmatic_ddd_sqlalchemy.migrations import create_tables, drop_tables, upgrade_to_format_10
 
 revision = "first"
 down_revision = None
@@ -27,6 +27,8 @@ down_revision = None
 
 def upgrade():
     create_tables(*{names!r}, schema={schema!r})
+    if "durable_timer" in {names!r}:
+        upgrade_to_format_10(schema={schema!r})
 
 
 def downgrade():

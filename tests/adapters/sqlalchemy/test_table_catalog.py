@@ -105,6 +105,7 @@ def test_index_names_of_earlier_releases_change_only_if_they_must(name, tmp_path
                 old = statement.replace("INDEX outbox", "INDEX ix_outbox")
                 old = old.replace("outbox_message_message_id", "uq_outbox_message_message_id")
                 connection.exec_driver_sql(old)
+        library.outbox_destination_table(outbox.metadata).create(engine)
         assert bool(differences(engine, outbox.metadata)) is (name != "postgresql")
 
         Project(tmp_path, outbox.metadata).migrate(engine.url)

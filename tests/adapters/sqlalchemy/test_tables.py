@@ -23,7 +23,13 @@ from pragmatic_ddd_sqlalchemy.tables import (
     outbox_table,
     watermark_table,
 )
-from tests.support.databases import mariadb_engine, postgresql_engine, sqlite_engine
+from tests.support.databases import (
+    create_in_shared_database,
+    drop_own_tables,
+    mariadb_engine,
+    postgresql_engine,
+    sqlite_engine,
+)
 
 DIALECTS = ("postgresql", "mysql", "mariadb", "sqlite")
 DEFINITIONS = (outbox_table, inbox_table, watermark_table, event_places_table, id_segment_table)
@@ -162,7 +168,7 @@ def test_a_custom_table_name_works_on_sqlite(tmp_path: Path) -> None:
 def _check_every_statement(engine: sa.Engine, name: str, schema: str | None) -> None:
     own = sa.MetaData()
     table = outbox_table(own, name, schema)
-    own.create_all(engine)
+    create_in_shared_database(own, engine)
     try:
         validate_schema(engine, table)
         store = SqlAlchemyOutboxStore(engine, table)
@@ -182,4 +188,4 @@ def _check_every_statement(engine: sa.Engine, name: str, schema: str | None) -> 
         assert store.find(sent.message.message_id) is None
         assert store.backlog().pending == 1
     finally:
-        own.drop_all(engine)
+        drop_own_tables(own, engine)

@@ -209,6 +209,19 @@ CREATE INDEX outbox_archive_aggregate ON outbox_archive (aggregate_type, aggrega
 
 CREATE INDEX outbox_archive_ended ON outbox_archive (sent_at);
 
+CREATE TABLE outbox_destination (
+    outbox VARCHAR(200) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    destination VARCHAR(700) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    consumer_group VARCHAR(200) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin,
+    PRIMARY KEY (outbox)
+)ENGINE=InnoDB CHARSET=utf8mb4 COLLATE utf8mb4_bin;
+
+CREATE TABLE outbox_format (
+    outbox VARCHAR(200) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    stored_format INTEGER NOT NULL,
+    PRIMARY KEY (outbox)
+)ENGINE=InnoDB CHARSET=utf8mb4 COLLATE utf8mb4_bin;
+
 CREATE TABLE outbox_message (
     id BIGINT NOT NULL AUTO_INCREMENT,
     message_id VARCHAR(200) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,

@@ -208,6 +208,19 @@ CREATE INDEX outbox_archive_aggregate ON outbox_archive (aggregate_type, aggrega
 
 CREATE INDEX outbox_archive_ended ON outbox_archive (sent_at);
 
+CREATE TABLE outbox_destination (
+    outbox TEXT NOT NULL,
+    destination TEXT NOT NULL,
+    consumer_group TEXT,
+    PRIMARY KEY (outbox)
+);
+
+CREATE TABLE outbox_format (
+    outbox TEXT NOT NULL,
+    stored_format INTEGER NOT NULL,
+    PRIMARY KEY (outbox)
+);
+
 CREATE TABLE outbox_message (
     id INTEGER NOT NULL PRIMARY KEY AUTOINCREMENT,
     message_id TEXT NOT NULL,

@@ -21,6 +21,14 @@ def leave_an_order_waiting():
     _WAITING_EVENT_ID.write_text(paid.event_id)
 
 
+def confirm(command):
+    """Run a command of the tutorial, and answer its question."""
+    from pragmatic_ddd_cli import main
+
+    _, *arguments = command.split()
+    raise SystemExit(main([*arguments, "--yes"]))
+
+
 def pay_an_order():
     from datetime import timedelta
 

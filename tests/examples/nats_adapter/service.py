@@ -38,7 +38,7 @@ applied = sa.Table(
 router = Router()
 
 
-@router.subscriber("recorder")
+@router.subscriber("recorder", topic="tally")
 def record(event: Counted, session: Session) -> None:
     session.execute(applied.insert().values(counter=int(event.aggregate_id), number=event.number))
 
@@ -48,6 +48,20 @@ def create_app(engine: sa.Engine, nats_url: str, **options) -> Application:
     ports.register(IEventManager, NatsEventManager, url=nats_url)
     options = {"routers": [router], "topic": "tally", "ports": ports, **options}
     return Application.service("tally", engine, metadata=Base.metadata, **options)
+
+
+def publish(app: Application, counter_id: int, number: int) -> None:
+    """Send an event without the outbox, so that only the consumer can deliver it."""
+    app.event_manager.publish(Counted(aggregate_id=str(counter_id), number=number))
+
+
+def create_source(engine: sa.Engine, nats_url: str, **options) -> Application:
+    """Create a second service without subscribers, whose events the first one consumes."""
+    ports = punq.Container().register(IEventManager, NatsEventManager, url=nats_url)
+    options = {"events": [Counted], "topic": "tally", "ports": ports, **options}
+    app = Application.service("source", engine, metadata=Base.metadata, **options)
+    Base.metadata.create_all(engine)
+    return app
 
 
 def count(app: Application, counter_id: int) -> None:

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import datetime as dt
 import threading
 
 import punq
@@ -20,10 +19,15 @@ from pragmatic_ddd.ports import ITopicResolver
 from pragmatic_ddd_local import CountingMetrics
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_sqlalchemy import create_sqlite_engine
-from tests.examples.nats_adapter.service import Base, Counted, applied_numbers, count, create_app
+from tests.examples.nats_adapter.service import (
+    Base,
+    Counted,
+    applied_numbers,
+    count,
+    create_app,
+    publish,
+)
 from tests.support.brokers.topics import only
-from tests.support.durable.aging import age_tables
-from tests.support.durable.service import rows
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.service("nats")
@@ -68,12 +72,13 @@ def test_the_application_supplies_topic_group_source_and_metrics(engine, server,
 
     with app:
         count(app, 1)
-        eventually(lambda: applied_numbers(engine) == {1: [1]})
+        publish(app, 2, 1)
+        eventually(lambda: applied_numbers(engine) == {1: [1], 2: [1]})
         manager = app.event_manager
 
     assert (manager.source, manager.config.consumer_group) == ("/tally", "tally")
     assert manager.metrics is metrics
-    assert destination_of(manager, OutboxRelayConfig()).name == "broker:nats:tally"
+    assert destination_of(manager, OutboxRelayConfig()).name == "nats:tally"
     assert [record.message for record in caplog.records if record.levelname != "INFO"] == []
 
 
@@ -84,12 +89,16 @@ def test_topic_and_group_can_come_from_the_ports_and_the_settings(engine, server
 
     app = create_app(engine, server.url, ports=ports, topic=None, settings=settings)
 
-    assert [result.name for result in app.create_topics()] == ["chosen", "team-dead-letter"]
+    assert [result.name for result in app.create_topics()] == [
+        "chosen",
+        "tally",
+        "team-dead-letter",
+    ]
 
 
 def test_an_event_without_a_topic_is_rejected_before_the_start(engine):
     with pytest.raises(ConfigurationError, match="topic: pass a valid name"):
-        create_app(engine, "nats://127.0.0.1:1", topic=None, settings={})
+        create_app(engine, "nats://127.0.0.1:1", topic=None, events=[Counted], settings={})
 
 
 def test_doctor_reports_missing_topics_until_they_are_created(engine, server):
@@ -145,6 +154,8 @@ def test_a_service_starts_and_commits_during_an_outage(engine, server):
 
         eventually(lambda: applied_numbers(engine) == {1: [1]}, seconds=60)
         eventually(lambda: app.event_manager.check_health().is_ready)
+        publish(app, 2, 1)
+        eventually(lambda: applied_numbers(engine) == {1: [1], 2: [1]}, seconds=60)
 
 
 def test_a_foreign_message_reaches_its_decoder_or_becomes_a_dead_letter(engine, server):
@@ -190,10 +201,13 @@ def test_a_failed_acknowledgement_is_not_repeated_on_the_next_connection(engine,
             await super().release(message.handle[0])
 
     app = app_with(FailingOnce, engine, server)
+    # The application's own connection is down for a moment after the failure.
+    publisher = NatsEventManager(_SERIALIZER, server.url)
+    publisher.topics = only("tally")
 
-    with app:
-        for _ in range(3):
-            count(app, 1)
+    with app, publisher:
+        for number in (1, 2, 3):
+            publisher.publish(Counted(aggregate_id="1", number=number))
         eventually(lambda: applied_numbers(engine) == {1: [1, 2, 3]}, seconds=60)
 
     assert all(calls)
@@ -215,8 +229,8 @@ def test_blocking_methods_run_in_the_callers_threads(engine, server):
     adapter_class = type("Blocking", (NatsEventManager,), {name: blocking(name) for name in names})
     try:
         with app_with(adapter_class, engine, server) as app:
-            count(app, 1)
-            count(app, 1)
+            publish(app, 1, 1)
+            publish(app, 1, 2)
             eventually(lambda: applied_numbers(engine) == {1: [1, 2]})
             assert "nats event loop" not in {running.name for running in threading.enumerate()}
     finally:
@@ -231,7 +245,7 @@ def test_a_group_that_the_broker_has_lost_is_created_again(engine, server):
     with app, plain_client(server) as (client, connection):
         for partition in range(client.config.partitions):
             connection.call(client.jetstream.delete_consumer, "tally", f"tally-{partition}")
-        count(app, 1)
+        publish(app, 1, 1)
 
         eventually(lambda: applied_numbers(engine) == {1: [1]})
 
@@ -269,35 +283,3 @@ def test_a_full_broker_is_an_outage_that_uses_no_attempt(server):
 
     with manager, pytest.raises(EventUnconfirmedError, match="maximum bytes"):
         manager.publish(Counted(aggregate_id="1", number=1))
-
-
-class Changing(NatsEventManager):
-    def publish_stored(self, message):
-        return super().publish_stored(message)
-
-
-@pytest.mark.parametrize(
-    ("adapter_class", "expected"), [(NatsEventManager, [1, 2, 3]), (Changing, [1, 3])]
-)
-def test_a_returning_worker_takes_expired_events_from_the_outbox_if_they_were_sent_unchanged(
-    engine, server, adapter_class, expected
-):
-    def run(roles, until):
-        ports = punq.Container().register(IEventManager, adapter_class, url=server.url)
-        with ready_app(engine, server, ports=ports, roles=roles) as app:
-            count(app, 1)
-            eventually(until)
-
-    def is_sent():
-        return not rows(engine, "SELECT id FROM outbox_message WHERE sent_at IS NULL")
-
-    run("write,relay,consume", lambda: applied_numbers(engine))
-    age_tables(engine, dt.timedelta(days=1))
-    run("write,relay", is_sent)
-    age_tables(engine, dt.timedelta(days=1))
-    with plain_client(server) as (client, connection):
-        connection.call(client.jetstream.purge_stream, "tally")
-
-    run("write,relay,consume", lambda: 3 in applied_numbers(engine)[1])
-
-    assert applied_numbers(engine) == {1: expected}

@@ -5,7 +5,14 @@ import contextlib
 import pytest
 import sqlalchemy as sa
 
-from tests.examples.nats_adapter.service import Base, applied_numbers, count, create_app
+from pragmatic_ddd_sqlalchemy import create_sqlite_engine
+from tests.examples.nats_adapter.service import (
+    Base,
+    applied_numbers,
+    count,
+    create_app,
+    create_source,
+)
 from tests.support.child import started
 from tests.support.databases import own_database
 from tests.support.waiting import eventually
@@ -34,7 +41,11 @@ def engine(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
-def test_killed_broker_and_worker_lose_repeat_and_reorder_nothing(engine, server):
+def test_killed_broker_and_worker_lose_repeat_and_reorder_nothing(engine, server, tmp_path):
+    """The odd counters are the service's own, and the even ones belong to a second service."""
+    source = create_source(
+        create_sqlite_engine(tmp_path / "source.db"), server.url, settings=_SETTINGS
+    )
     app = create_app(engine, server.url, settings=_SETTINGS)
     Base.metadata.create_all(engine)
     app.create_topics()
@@ -43,7 +54,7 @@ def test_killed_broker_and_worker_lose_repeat_and_reorder_nothing(engine, server
 
     def commit(tenths):
         for number in range(tenths * tenth):
-            count(app, number % _COUNTERS + 1)
+            count(source if number % 2 else app, number % _COUNTERS + 1)
 
     def applied():
         return sum(map(len, applied_numbers(engine).values()))
@@ -53,6 +64,8 @@ def test_killed_broker_and_worker_lose_repeat_and_reorder_nothing(engine, server
 
     commit(4)  # each kill meets a backlog
     with contextlib.ExitStack() as stack:
+        stack.callback(source.engine.dispose)
+        stack.enter_context(source)
         victim, survivor = (
             stack.enter_context(started(_WORKER, database_url, server.url, _SETTINGS))
             for _ in range(2)

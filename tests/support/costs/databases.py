@@ -13,6 +13,7 @@ import sqlalchemy as sa
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, create_sqlite_engine, outbox_table
 from tests.support import servers
 from tests.support.costs.orders import order_table
+from tests.support.databases import create_in_shared_database, drop_own_tables
 
 DATABASES = ("postgresql", "mariadb", "sqlite")
 
@@ -94,13 +95,13 @@ def bench_database(
     with tempfile.TemporaryDirectory() as folder:
         options = {} if isolation_level is None else {"isolation_level": isolation_level}
         engine = engine_of(kind, folder=Path(folder), synchronous=synchronous, **options)
-        metadata.create_all(engine)
+        create_in_shared_database(metadata, engine)
         try:
             yield BenchDatabase(
                 kind=kind, engine=engine, outbox=outbox, orders=orders, synchronous=synchronous
             )
         finally:
-            metadata.drop_all(engine)
+            drop_own_tables(metadata, engine)
             engine.dispose()
 
 

@@ -48,8 +48,9 @@ def of_clean_round(database: BenchDatabase) -> list[str]:
 def of_troubled_round(database: BenchDatabase) -> list[str]:
     """Return those of a round with failures, a dead letter, and rows parked and given back."""
     relay = OutboxRelay(store=database.store(), publisher=TroubledPublisher())
+    refill(database, _CLEAN)
+    relay.run_once()  # the first one has more to say to a server
     refill(database, _TROUBLED)
-    relay.store.backlog()  # the first one has more to say to a server
     logging.disable()  # of what fails here a person is to hear nothing
     try:
         with statements_of(database.engine) as statements:

@@ -9,9 +9,11 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.durable.calls import current_call
+from pragmatic_ddd_app.wiring.format_record import STORED_FORMAT
 from pragmatic_ddd_sqlalchemy.connections.engine import accept_unprepared_sqlite
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
+from pragmatic_ddd_sqlalchemy.durable.tables import format_table
 from tests.support.databases import own_database
 from tests.support.durable.service import GROUP, HOUR, TABLES, Base, an_app
 from tests.support.durable.store_steps import SHIP, claim, events, finish
@@ -42,13 +44,22 @@ def database(request, database_named, tmp_path_factory):
         # A prepared engine switches its file to WAL mode, which the next test must not inherit.
         file = shutil.copy(engine.url.database, tmp_path_factory.mktemp("durable"))
         engine = sa.create_engine(f"sqlite:///{file}")
+        _record_format(engine)
         yield engine
         engine.dispose()
         return
     with engine.begin() as connection:
         for table in Base.metadata.sorted_tables:
             connection.execute(sa.delete(table))
+    _record_format(engine)
     yield engine
+
+
+def _record_format(engine):
+    """Tests store deliveries before a first start, which would take them for earlier data."""
+    record = {"outbox": "outbox_message", "stored_format": STORED_FORMAT}
+    with engine.begin() as connection:
+        connection.execute(sa.insert(format_table(Base.metadata)), record)
 
 
 @pytest.fixture

@@ -19,6 +19,7 @@ from pragmatic_ddd_sqlalchemy.connections.engine import create_sqlite_engine
 from pragmatic_ddd_sqlalchemy.outbox import SqlAlchemyOutbox
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from tests.support import servers
+from tests.support.databases import create_in_shared_database, drop_own_tables
 from tests.support.sqlalchemy.models import Order, metadata, order_table, outbox_message
 
 
@@ -148,8 +149,8 @@ def empty_tables(engine: sa.Engine) -> Iterator[sa.Engine]:
     if engine.name != "sqlite":
         _drop_at_exit(engine.url)
     try:
+        create_in_shared_database(metadata, engine)
         with engine.begin() as connection:
-            metadata.create_all(connection)
             for table in reversed(metadata.sorted_tables):
                 connection.execute(table.delete())
         yield engine
@@ -159,7 +160,7 @@ def empty_tables(engine: sa.Engine) -> Iterator[sa.Engine]:
 
 @functools.cache
 def _drop_at_exit(url: sa.URL) -> None:
-    atexit.register(metadata.drop_all, sa.create_engine(url, poolclass=sa.NullPool))
+    atexit.register(drop_own_tables, metadata, sa.create_engine(url, poolclass=sa.NullPool))
 
 
 @functools.cache

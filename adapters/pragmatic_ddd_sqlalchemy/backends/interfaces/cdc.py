@@ -9,7 +9,6 @@ import sqlalchemy as sa
 from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import names_of
 from pragmatic_ddd_sqlalchemy.primitives.outbox_indexes import DUE
 from pragmatic_ddd_sqlalchemy.primitives.sql import Sql, render
-from pragmatic_ddd_sqlalchemy.tables import CDC_RECEIPT
 
 NEEDS_SERVER = (
     "change data capture needs PostgreSQL, MariaDB or MySQL, got SQLite: set outbox.mode to relay"
@@ -27,6 +26,19 @@ SELECT u.id FROM (
     UNION ALL
     (SELECT o.id FROM {due_rows} AND {id} > :after_id ORDER BY {id} LIMIT :limit)
 ) AS u ORDER BY u.id LIMIT :limit
+""",
+    "aggregates_up_to": """
+SELECT u.id, u.aggregate_type, u.aggregate_id FROM (
+    (SELECT o.id, o.aggregate_type, o.aggregate_id FROM {unconfirmed_rows} AND {id} <= :top
+    ORDER BY {id} DESC LIMIT :limit)
+    UNION ALL
+    (SELECT o.id, o.aggregate_type, o.aggregate_id FROM {unsent_rows} AND {id} <= :top
+    ORDER BY {id} DESC LIMIT :limit)
+) AS u ORDER BY u.id DESC LIMIT :limit
+""",
+    "due_types": "SELECT DISTINCT o.event_type FROM {due_rows}",
+    "due_of_type": """
+SELECT o.id, o.aggregate_type FROM {due_rows} AND o.event_type = :name ORDER BY {id} LIMIT :limit
 """,
     "unconfirmed_ids": "SELECT o.id FROM {unconfirmed_rows}",
     "any_unconfirmed": "SELECT o.id FROM {unconfirmed_rows} LIMIT 1",
@@ -47,11 +59,10 @@ _FRAGMENTS = {
     "confirmable": "(o.sent_at = {mark} OR ({is_due} AND NOT {requeued}))",
     "is_waiting": "(o.sent_at = {mark} OR {is_due})",
     "waiting_columns": (
-        "o.id, o.message_id, o.event_type, o.created_at, {now}, {is_due} AND {requeued}"
+        "o.id, o.message_id, o.event_type, o.created_at, {now}, {is_due}, {is_due} AND {requeued}"
     ),
     "is_due": f"o.{DUE}",
     "requeued": _REQUEUED,
-    "receipt": f"'{CDC_RECEIPT}'",
     "record_bytes": " + ".join(f"octet_length(o.{name})" for name in RECORD_COLUMNS),
 }
 
@@ -66,16 +77,20 @@ class CdcSql:
         server: Returns a value that changes with a failover.
         waiting_ids: Selects unconfirmed, PENDING and PROCESSING rows, up to ``limit`` above
             ``after_id``.
+        aggregates_up_to: Selects the aggregates of the last ``limit`` unconfirmed or unsent rows
+            up to ``top``, in descending order.
+        due_types: Selects the event types of the PENDING and PROCESSING rows.
+        due_of_type: Selects the first ``limit`` of those rows that have the event type ``name``.
         unconfirmed_ids: Selects all unconfirmed rows.
         any_unconfirmed: Selects one of them.
         requeued_ids: Selects the rows up to ``top`` that an UPDATE may have requeued.
         lag: Returns the number of unconfirmed rows, their oldest ``created_at`` and the time.
         oversized: Selects up to ``limit`` unsent rows whose ``RECORD_COLUMNS`` exceed ``largest``.
-        confirm: Marks rows as sent by id, except requeued ones.
+        confirm: Marks rows as sent with ``receipt`` by id, except requeued ones.
         release: Makes unconfirmed rows PENDING by id.
         confirmable_ids: Selects, by message id, the rows that ``confirm`` would change.
         waiting: Selects the rows of ``waiting_ids`` by id, with the time and whether each is
-            requeued.
+            due and requeued.
         lock_confirmable: Selects the rows that ``confirm`` would change, and waits for their locks.
         lock_requeued: Selects requeued rows by id, and waits for their locks.
         fail: Marks the row ``id`` FAILED with ``error``.
@@ -85,6 +100,9 @@ class CdcSql:
     snapshot_condition: str
     server: Sql
     waiting_ids: Sql
+    aggregates_up_to: Sql
+    due_types: Sql
+    due_of_type: Sql
     unconfirmed_ids: Sql
     any_unconfirmed: Sql
     requeued_ids: Sql

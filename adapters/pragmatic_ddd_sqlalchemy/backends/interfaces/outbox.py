@@ -133,6 +133,8 @@ class Statements(Generic[T]):
         lock_stragglers: Selects up to ``limit`` unclaimed rows that are due later than a newer row
             of their aggregate, with the ``due_at`` of that newer row.
         move_due: Sets ``due_at``.
+        lock_due_jobs: Like ``lock_due``, but only the jobs whose names are in ``batch``. It leaves
+            out an aggregate whose oldest unsent row is not one, because its jobs must wait.
         lock_due_again: Selects, among ``limit`` blocking rows, the retries and expired claims that
             have become due in the last ``backdating`` seconds.
         backdate: Moves ``due_at`` back by ``backdating`` seconds, by id.
@@ -167,6 +169,7 @@ class Statements(Generic[T]):
     """
 
     lock_due: T
+    lock_due_jobs: T
     lock_ids: T
     unclaimed: T
     find_sendable: T

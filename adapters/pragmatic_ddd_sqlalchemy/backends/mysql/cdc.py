@@ -9,7 +9,7 @@ _TEXTS = {
     "server": "SELECT @@server_id",
     "confirm": """
 UPDATE {ids} {by_id}
-SET o.sent_at = UTC_TIMESTAMP(6), o.receipt = {receipt}, o.status = 'SENT'
+SET o.sent_at = UTC_TIMESTAMP(6), o.receipt = :receipt, o.status = 'SENT'
 WHERE {confirmable}
 """,
     "release": """

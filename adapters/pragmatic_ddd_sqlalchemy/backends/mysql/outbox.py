@@ -83,8 +83,7 @@ WHERE {waits} AND o.due_at > UTC_TIMESTAMP(6)""",
 # lock_due reads only an aggregate's oldest blocking row, and the newest if the oldest is confirmed.
 # It never scans them, because MySQL reruns the subquery for each row of a hot aggregate. Order does
 # not depend on this filter, since the locked rows are verified afterwards.
-STATEMENTS = Statements(
-    lock_due="""
+_LOCK_DUE = """
 SELECT o.id, o.aggregate_type, o.aggregate_id, o.due_at,
     o.status = 'PROCESSING' OR o.claim_token IS NOT NULL AS expired,
     o.attempts > 0 AS tried, LENGTH(o.payload) AS payload_bytes, {small_claimed_columns}, {age}
@@ -102,10 +101,21 @@ WHERE o.due_sort <= UTC_TIMESTAMP(6) AND NOT (o.claim_token <=> :confirmed)
         WHERE p.hindered = 1 AND p.aggregate_type = o.aggregate_type
             AND p.aggregate_id = o.aggregate_id
         {oldest_p}
-    ), o.id) >= o.id
+    ), o.id) >= o.id {only}
 ORDER BY o.due_sort, o.id LIMIT :limit
 FOR UPDATE {of_o} SKIP LOCKED
-""",
+"""
+_ONLY_JOBS = """AND JSON_CONTAINS(:batch, JSON_QUOTE(o.event_type))
+    AND JSON_CONTAINS(:batch, JSON_QUOTE((
+        SELECT p.event_type FROM {outbox} AS p FORCE INDEX ({unsent})
+        WHERE p.unsent = 1 AND p.aggregate_type = o.aggregate_type
+            AND p.aggregate_id = o.aggregate_id
+        {oldest_p}
+    )))"""
+
+STATEMENTS = Statements(
+    lock_due=_LOCK_DUE.replace(" {only}", ""),
+    lock_due_jobs=_LOCK_DUE.replace("{only}", _ONLY_JOBS),
     lock_ids="""
 SELECT o.id, o.aggregate_type, o.aggregate_id, o.due_at, 0 AS expired, 0 AS tried,
     0 AS payload_bytes, {claimed_columns}, {age}

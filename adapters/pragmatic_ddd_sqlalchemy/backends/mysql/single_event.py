@@ -15,7 +15,6 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.ports.consumer import ReceivedEvent
 from pragmatic_ddd.ports.deliveries import ClaimRequest, Stored
-from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_sqlalchemy.backends.interfaces.shortcuts import (
     IAppender,
 )
@@ -85,7 +84,7 @@ class SingleEventInsert:
         rows = self._appender.new_rows(connection, group, events, requests, assume_new=True)
         if not rows.deliveries or len(rows.chunks()) > 1:
             return None
-        affected_rows = self._reserve(connection, group, events[0].message, rows)
+        affected_rows = self._reserve(connection, group, events[0], rows)
         if not affected_rows:
             return None
         # The server counts 1 for an inserted row and 2 for an updated one.
@@ -103,9 +102,10 @@ class SingleEventInsert:
         return rows.result(self._insert(connection, rows.deliveries, claimed_keys))
 
     def _reserve(
-        self, connection: sa.Connection, group: Group, message: OutboxMessage, rows: NewRows
+        self, connection: sa.Connection, group: Group, event: ReceivedEvent, rows: NewRows
     ) -> int:
         """Lock or create the queues, and return the number of affected rows."""
+        message = event.message
         subscriptions = _subscriptions_for(group, message.event_type)
         if len(subscriptions) > _MAX_SUBSCRIPTIONS:
             return 0
@@ -120,7 +120,12 @@ class SingleEventInsert:
             **numbered({"possible_id": message_id} for message_id in possible_ids),
             **numbered({"queue_key": key} for key in rows.queues),
         }
-        statement = self._reserve_sql(len(rows.queues), len(subscriptions), len(possible_ids))
+        statement = self._reserve_sql(
+            len(rows.queues),
+            len(subscriptions),
+            len(possible_ids),
+            is_from_outbox=event.is_from_outbox,
+        )
         return statement.execute(connection, parameters).rowcount
 
     def _insert(
@@ -140,14 +145,16 @@ class SingleEventInsert:
         positions = [QueuePosition(queue_key=key, seq=0) for key in claimed_keys]
         return self._appender.read_references(connection, positions)
 
-    def _build_reserve_sql(self, queue_count: int, subscription_count: int, id_count: int) -> Sql:
+    def _build_reserve_sql(
+        self, queue_count: int, subscription_count: int, id_count: int, *, is_from_outbox: bool
+    ) -> Sql:
         columns = column_names(NewQueue)
         text = delivery_sql.reserve_text(
             columns,
             queue_count=queue_count,
             subscription_count=subscription_count,
             id_count=id_count,
-            has_outbox="{outbox}" in self._tables,
+            has_outbox=is_from_outbox and "{outbox}" in self._tables,
         )
         fragments = {
             "new_queues": MySqlSyntax().batch(self._tables["{queues}"], " ".join(columns)),

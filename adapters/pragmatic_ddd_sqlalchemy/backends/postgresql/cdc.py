@@ -11,7 +11,7 @@ from pragmatic_ddd_sqlalchemy.primitives.sql import Sql
 _TEXTS = {
     "server": "SELECT pg_postmaster_start_time()",
     "confirm": """
-UPDATE {outbox} AS o SET status = 'SENT', sent_at = clock_timestamp(), receipt = {receipt}
+UPDATE {outbox} AS o SET status = 'SENT', sent_at = clock_timestamp(), receipt = :receipt
 WHERE o.id = ANY (ARRAY({ids})) AND CASE WHEN {confirmable} THEN true ELSE false END
 """,
     "release": """

@@ -94,8 +94,9 @@ verified AS MATERIALIZED (
 MARKING = {
     "mark_as_sent": """marked AS (
     UPDATE {outbox} AS o SET status = 'SENT', sent_at = clock_timestamp(), last_error = NULL,
-        receipt = CAST(:receipt AS text)
-    FROM json_to_recordset(CAST(:claims AS json)) AS b (id bigint, claim_token text), LATERAL (
+        receipt = b.receipt
+    FROM json_to_recordset(CAST(:claims AS json)) AS b (id bigint, claim_token text, receipt text),
+    LATERAL (
         SELECT id FROM {outbox} WHERE id = b.id AND claim_token = b.claim_token
             AND status || '' IN ('PENDING', 'PROCESSING') FOR UPDATE SKIP LOCKED
     ) AS held

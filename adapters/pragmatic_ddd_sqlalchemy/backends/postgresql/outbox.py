@@ -70,8 +70,7 @@ FRAGMENTS = {
 # planner from rewriting this into joins with a bad order or bad estimates. The ORDER BY forces an
 # index scan for the blocking rows. Sent rows keep their token, so the planner assumes that most
 # unsent rows have one, and would expect a table scan to reach the limit early.
-STATEMENTS = Statements(
-    lock_due="""
+_LOCK_DUE = """
 WITH hindered AS MATERIALIZED (
     SELECT h.aggregate_type, h.aggregate_id FROM {outbox} AS h
     WHERE h.status NOT IN ('SENT', 'SKIPPED')
@@ -93,10 +92,20 @@ WHERE o.status IN ('PENDING', 'PROCESSING') AND o.due_at <= (SELECT clock_timest
             AND p.id < o.id AND p.status NOT IN ('SENT', 'SKIPPED')
             AND (p.status <> 'PENDING' OR p.failures > 0 OR p.claim_token IS NOT NULL)
             AND p.claim_token IS DISTINCT FROM CAST(:confirmed AS text)
-    ) ELSE true END
+    ) ELSE true END {only}
 ORDER BY o.due_at, o.id LIMIT :limit
 FOR UPDATE OF o SKIP LOCKED
-""",
+"""
+_ONLY_JOBS = """AND CASE WHEN o.event_type IN ({texts}) THEN (
+    SELECT p.event_type FROM {outbox} AS p
+    WHERE p.aggregate_type = ANY (ARRAY[o.aggregate_type]) AND p.aggregate_id = o.aggregate_id
+        AND p.status NOT IN ('SENT', 'SKIPPED')
+    ORDER BY p.aggregate_type, p.aggregate_id, p.id LIMIT 1
+) IN ({texts}) ELSE false END"""
+
+STATEMENTS = Statements(
+    lock_due=_LOCK_DUE.replace(" {only}", ""),
+    lock_due_jobs=_LOCK_DUE.replace("{only}", _ONLY_JOBS),
     lock_ids="""
 SELECT o.id, o.aggregate_type, o.aggregate_id, o.due_at, false AS expired, false AS tried,
     0 AS payload_bytes

@@ -22,7 +22,6 @@ from pragmatic_ddd.ports.deliveries import (
     ClaimedQueue,
     ClaimRequest,
 )
-from pragmatic_ddd.ports.outbox_claim import STORED_RECEIPT
 from pragmatic_ddd_sqlalchemy.backends.interfaces.deliveries import QUEUES_PER_WORKER
 from pragmatic_ddd_sqlalchemy.backends.interfaces.shortcuts import (
     Appended,
@@ -51,7 +50,7 @@ from pragmatic_ddd_sqlalchemy.durable.rows import (
 )
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
 from pragmatic_ddd_sqlalchemy.primitives.sql import column_names, render
-from pragmatic_ddd_sqlalchemy.rows import as_json, fence_of
+from pragmatic_ddd_sqlalchemy.rows import as_json, sent_row_of
 
 _EPOCH = dt.datetime.fromtimestamp(0, dt.UTC)
 # The server holds a statement's parameters in memory several times over.
@@ -151,7 +150,7 @@ class SingleStatements:
             named_tables["{outbox}"] = outbox
         given = [name for name in column_names(NewDelivery) if name not in _COMPUTED_COLUMNS]
         fragments = {
-            "was_sent": "false" if outbox is None else delivery_sql.WAS_SENT,
+            "was_sent": delivery_sql.WAS_SENT,
             "new_queues": _source("{queues}", ":queues"),
             "new_deliveries": _source("{deliveries}", ":deliveries"),
             "first_deliveries": _source("{deliveries}", ":first"),
@@ -167,8 +166,10 @@ class SingleStatements:
         def rendered(text: str, **overrides: str) -> str:
             return render(text, fragments | overrides).text
 
-        self._store = ReplannedSql[_StoreRow](rendered(delivery_sql.STORE), named_tables)
-        # A separate form, because a process that only consumes may not update the outbox.
+        # Separate forms, because a process that only consumes has no access to the outbox.
+        receiving = rendered(delivery_sql.STORE, was_sent="false")
+        self._store_received = ReplannedSql[_StoreRow](receiving, named_tables)
+        self._store_own = ReplannedSql[_StoreRow](rendered(delivery_sql.STORE), named_tables)
         marking = rendered(delivery_sql.STORE, **delivery_sql.MARKING)
         self._store_and_mark = ReplannedSql[_StoreRow](marking, named_tables)
         self._has_outbox = outbox is not None
@@ -219,12 +220,15 @@ class SingleStatements:
             "first": as_json(first_deliveries(rows)),
             "claim_token": rows.claim_token,
         }
-        statement = self._store
+        statement = self._store_received
+        if self._has_outbox and any(event.is_from_outbox for event in events):
+            statement = self._store_own
         claims = [event.outbox_claim for event in events if self._has_outbox and event.outbox_claim]
         if claims:
             statement = self._store_and_mark
-            parameters["claims"] = as_json([fence_of(claim.claimed) for claim in claims])
-            parameters["receipt"] = STORED_RECEIPT
+            parameters["claims"] = as_json(
+                [sent_row_of(claim.claimed, claim.receipt) for claim in claims]
+            )
             for claim in claims:
                 claim.may_be_marked = True
         with self._in_doubt.watching(rows.claim_token):

@@ -60,8 +60,7 @@ WHERE o.status NOT IN ('SENT', 'SKIPPED') AND {waits} AND o.due_at > {now}""",
     "waits": "o.status = 'PENDING' AND o.claim_token IS NULL AND o.failures = 0",
 }
 
-STATEMENTS = Statements(
-    lock_due="""
+_LOCK_DUE = """
 SELECT o.id, o.aggregate_type, o.aggregate_id, o.due_at,
     o.status = 'PROCESSING' OR o.claim_token IS NOT NULL AS expired, o.attempts > 0 AS tried,
     length(CAST(o.payload AS BLOB)) AS payload_bytes
@@ -75,9 +74,19 @@ WHERE o.status IN ('PENDING', 'PROCESSING') AND o.due_at <= {now}
             AND (p.status <> 'PENDING' OR p.failures > 0 OR p.claim_token IS NOT NULL)
             AND p.claim_token IS NOT :confirmed
         LIMIT 1
-    ) IS NULL
+    ) IS NULL {only}
 ORDER BY o.due_at, o.id LIMIT :limit
-""",
+"""
+_ONLY_JOBS = """AND CASE WHEN o.event_type IN (SELECT value FROM json_each(:batch)) THEN (
+    SELECT p.event_type FROM {outbox} AS p
+    WHERE p.aggregate_type = o.aggregate_type AND p.aggregate_id = o.aggregate_id
+        AND p.status NOT IN ('SENT', 'SKIPPED')
+    ORDER BY p.id LIMIT 1
+) IN (SELECT value FROM json_each(:batch)) END"""
+
+STATEMENTS = Statements(
+    lock_due=_LOCK_DUE.replace(" {only}", ""),
+    lock_due_jobs=_LOCK_DUE.replace("{only}", _ONLY_JOBS),
     lock_ids="""
 SELECT o.id, o.aggregate_type, o.aggregate_id, o.due_at, 0 AS expired, 0 AS tried,
     0 AS payload_bytes

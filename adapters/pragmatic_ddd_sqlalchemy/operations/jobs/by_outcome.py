@@ -29,10 +29,8 @@ def possible_outcomes(jobs: JobOperations) -> list[Outcome]:
             columns = reader.timers.tables.subscriptions.c
             rows = connection.execute(sa.select(columns.event_type, columns.consumer_group))
             subscribed = {name for name, group in rows if reader.group in (None, group)}
-        may_lack_result = (
-            declarations is None
-            or declarations.has_broker
-            or any(event.event_type not in subscribed for event in declarations.event_classes)
+        may_lack_result = declarations is None or any(
+            event.event_type not in subscribed for event in declarations.event_classes
         )
         is_possible = {
             Outcome.SCHEDULED: is_durable,

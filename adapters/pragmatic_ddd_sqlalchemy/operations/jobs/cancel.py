@@ -289,9 +289,16 @@ class JobCancellation:
             return NotCancelled.SHARED if self._is_shared(job) else NotCancelled.PUBLISHING
         if row is None or row["status"] == OutboxStatus.SKIPPED:
             return None
-        if row["status"] != OutboxStatus.SENT or _is_sent_by_connector(row):
+        if row["status"] != OutboxStatus.SENT or _is_unconfirmed(row):
             return NotCancelled.CONNECTOR
-        return None if row["receipt"] == STORED_RECEIPT else NotCancelled.IN_BROKER
+        return None if self._has_stayed_local(job, row) else NotCancelled.IN_BROKER
+
+    def _has_stayed_local(self, job: JobRows, row: OutboxStage) -> bool:
+        if row["receipt"] != CDC_RECEIPT:
+            return row["receipt"] == STORED_RECEIPT
+        name = job.first["event_type"]
+        groups = self._groups.values()
+        return any(found.is_job for group in groups for found in group.registrations(name))
 
     def _outcome(self, message_id: str, job: JobRows | None) -> NotCancelled | None:
         """Return ``None`` if a job that cannot run any more was cancelled."""
@@ -375,6 +382,5 @@ def _reference_to(row: DeliveryStage) -> DeliveryReference:
     return {"id": row["id"], "queue_key": row["queue_key"], "message_id": row["message_id"]}
 
 
-def _is_sent_by_connector(row: OutboxStage) -> bool:
-    sent_at = row["sent_at"]
-    return row["receipt"] == CDC_RECEIPT or (sent_at is not None and utc(sent_at) == UNCONFIRMED_AT)
+def _is_unconfirmed(row: OutboxStage) -> bool:
+    return row["sent_at"] is not None and utc(row["sent_at"]) == UNCONFIRMED_AT

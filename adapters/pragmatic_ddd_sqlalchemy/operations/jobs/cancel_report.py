@@ -14,8 +14,8 @@ class NotCancelled(enum.StrEnum):
     Attributes:
         RUNNING: A worker is running it, or has claimed it together with a running job.
         PUBLISHING: A process held its timer or its outbox row until the timeout.
-        IN_BROKER: It was sent to the broker, and no consumer has stored it yet.
-        CONNECTOR: A change data capture connector sends it, and no consumer has stored it yet.
+        IN_BROKER: It is a command that the broker has taken to another service.
+        CONNECTOR: With change data capture, no relay has stored its deliveries yet.
         SHARED: Another subscriber needs its timer or its outbox row.
         FINISHED: Its subscribers have finished it, or were removed.
         PARTLY_FINISHED: A subscriber has finished it since it was selected, and it is cancelled
@@ -49,8 +49,8 @@ class NotCancelled(enum.StrEnum):
 _DESCRIPTIONS = {
     NotCancelled.RUNNING: "running, or claimed together with a running job",
     NotCancelled.PUBLISHING: "still being published",
-    NotCancelled.IN_BROKER: "sent to the broker, and not yet stored by a consumer",
-    NotCancelled.CONNECTOR: "sent by the CDC connector, and not yet stored by a consumer",
+    NotCancelled.IN_BROKER: "already sent to another service",
+    NotCancelled.CONNECTOR: "waiting for change data capture",
     NotCancelled.SHARED: "in a timer or an outbox row that another subscriber needs",
     NotCancelled.FINISHED: "already finished, or dropped with its subscriber",
     NotCancelled.PARTLY_FINISHED: "just finished by one subscriber, but cancelled for the others",
@@ -69,11 +69,11 @@ class CancelReport:
     Attributes:
         matched: The ids of the selected jobs that had not finished.
         cancelled: The ids of those that will not run.
-        left: Why each of the others was not cancelled. In a dry run, it has the jobs that are in
-            the broker, with a connector, or needed by another subscriber at that moment.
+        left: Why each of the others was not cancelled. In a dry run, it has the jobs that were
+            sent to another service, wait for a connector, or are needed by another subscriber.
         ignored: Why an id that was given, or that a filter has found, is not in ``matched``.
         in_doubt: The ids in ``cancelled`` whose outbox row had an unconfirmed attempt to publish
-            it. If that attempt has reached a broker, the job still runs.
+            it. If that attempt succeeds or has reached a broker, the job still runs.
         undeclared: The number of jobs under each name that a filter has left out, because the
             application does not declare that name. They may belong to another service.
     """

@@ -11,23 +11,22 @@ from typing import Any, TypedDict
 import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd.ports.outbox_claim import STORED_RECEIPT
 from pragmatic_ddd.ports.outbox_message import OutboxStatus
 from pragmatic_ddd.ports.timers import TICK_AGGREGATE_TYPE, TimerKind
 from pragmatic_ddd_sqlalchemy.deliveries.selection import UNFINISHED, by_status
 from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryReference, StoredTime, TimerKey
-from pragmatic_ddd_sqlalchemy.durable.tables import MESSAGE_INDEX, DurableTables
+from pragmatic_ddd_sqlalchemy.durable.tables import (
+    MESSAGE_INDEX,
+    TIMER_MESSAGE_INDEX,
+    DurableTables,
+)
 from pragmatic_ddd_sqlalchemy.operations.filters import FilterSql, MessageFilter
 from pragmatic_ddd_sqlalchemy.operations.jobs.names import DeclaredNames
 from pragmatic_ddd_sqlalchemy.primitives.sql import as_rows, column_names
 from pragmatic_ddd_sqlalchemy.rows import distinct_keys, utc
 from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql
-from pragmatic_ddd_sqlalchemy.statements.table_sql import database_time
 
 UNSENT = (OutboxStatus.PENDING, OutboxStatus.PROCESSING, OutboxStatus.FAILED)
-
-# An older job without a delivery has more likely finished and been purged than stayed in a broker.
-_BROKER_WINDOW = dt.timedelta(days=1)
 
 
 class _Stage(TypedDict):
@@ -110,7 +109,7 @@ class JobRowReader:
         self._tables = tables
         self._timers_outbox = timers_outbox
         self._timers = BatchSql(tables.timers).select(
-            TimerStage, by="message_id", index="durable_timer_message"
+            TimerStage, by="message_id", index=TIMER_MESSAGE_INDEX
         )
         self._deliveries = BatchSql(tables.deliveries).select(
             DeliveryStage, by="message_id", index=MESSAGE_INDEX
@@ -162,30 +161,18 @@ class JobRowReader:
         queries = [
             scheduled.order_by(timers.c.due_at),
             unsent.order_by(self._outbox.c.id + 0),
-            self._undelivered(where, group, connection),
+            self._unconfirmed(where, connection),
             stored.order_by(deliveries.c.id + 0),
         ]
         stages = [connection.scalars(query).all() for query in queries]
         return list(dict.fromkeys(message_id for ids in reversed(stages) for message_id in ids))
 
-    def _undelivered(
-        self, where: MessageFilter, group: str | None, connection: sa.Connection
-    ) -> "sa.Select[Any]":
-        """Return a query for the jobs that a broker or a connector has, but the group lacks."""
+    def _unconfirmed(self, where: MessageFilter, connection: sa.Connection) -> "sa.Select[Any]":
+        """Return a query for the jobs that wait for the confirmation of change data capture."""
         outbox = self._outbox.c
-        sql = FilterSql(self._outbox, connection.dialect)
-        since = database_time(connection, self._outbox) - _BROKER_WINDOW
-        is_delivered = sa.exists().where(
-            self._tables.deliveries.c.message_id == outbox.message_id,
-            *self._in_scope(group, None),
-        )
-        return sql.select(where, outbox.message_id).where(
-            outbox.sent_at >= sql.stored(since),
-            outbox.status == OutboxStatus.SENT.value,
-            outbox.aggregate_type.in_([outbox.event_type, TICK_AGGREGATE_TYPE]),
-            sa.func.coalesce(outbox.receipt, "") != STORED_RECEIPT,
-            ~is_delivered,
-        )
+        unconfirmed = attrs.evolve(where, only_unconfirmed=True)
+        query = FilterSql(self._outbox, connection.dialect).select(unconfirmed, outbox.message_id)
+        return query.where(outbox.aggregate_type.in_([outbox.event_type, TICK_AGGREGATE_TYPE]))
 
     def _in_scope(
         self, group: str | None, subscriber: str | None

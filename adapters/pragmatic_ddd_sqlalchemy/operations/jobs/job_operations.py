@@ -5,7 +5,6 @@ import functools
 from collections.abc import Callable, Iterable, Mapping
 from typing import TypeVar
 
-import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd._loggers import get_logger
@@ -170,32 +169,21 @@ class JobOperations:
         )
 
     def _review_run_again(self, message_id: str) -> list[str]:
-        """Return the subscribers that ``run_again`` would run, or raise as it does.
-
-        Those of other groups in this database are included, as ``NAME in group GROUP``.
-        """
+        """Return the subscribers that ``run_again`` would run, or raise as it does."""
         declarations, message = self._finished_job(message_id)
         job_class = type(declarations.job_in(message))
 
         def read(reader: OutcomeReader, connection: sa.Connection) -> list[tuple[str, str]]:
-            if declarations.has_broker:
-                reader = attrs.evolve(reader, group=None)
             found = reader.subscribers_of(connection, [job_class.event_type])
             return found.get(job_class.event_type, [])
 
-        registered = self._read(read)
-        own = {name for group, name in registered if group == self._subscribers.group}
+        own = {name for _, name in self._read(read)}
         if not own:
             raise SubscriptionError(
                 f"no durable subscriber is registered for {job_class.event_type}, so the job would "
                 "be dropped: start a worker that declares one"
             )
-        others = [
-            f"{name} in group {group}"
-            for group, name in sorted(registered)
-            if group != self._subscribers.group
-        ]
-        return [*sorted(own.union(declarations.subscribers_of(job_class))), *others]
+        return sorted(own.union(declarations.subscribers_of(job_class)))
 
     def run_again(self, message_id: str, *, by: str, new_id: str | None = None) -> str:
         """Enqueue a copy of a done or cancelled job for all its subscribers, and return its id.

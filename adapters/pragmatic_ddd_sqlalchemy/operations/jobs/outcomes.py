@@ -117,8 +117,7 @@ class OutcomeReader:
                 store=self.timers.store,
                 tables=self.timers.tables,
                 group=group,
-                has_broker=True,  # these two decide only whether an obstacle is permanent
-                latest_only=(),
+                latest_only=(),  # it decides only whether an obstacle is permanent
                 read_models=find_read_model_table(self.timers.tables, connection),
                 clock=self.timers.clock,
             )

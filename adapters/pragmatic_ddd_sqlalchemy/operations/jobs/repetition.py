@@ -35,14 +35,12 @@ class JobDeclarations:
         event_classes: The classes of its jobs and of its domain events.
         subscribers_of: Returns the names of all declared subscribers of a class, durable or not.
         is_latest_only: Returns whether a job is a cron tick, or a subscriber has ``latest_only``.
-        has_broker: Whether other consumer groups can receive the application's jobs.
     """
 
     encoding: EventEncoding
     event_classes: Iterable[type[DomainEvent]]
     subscribers_of: Callable[[type[DomainEvent]], Collection[str]]
     is_latest_only: Callable[[type[DomainEvent], OutboxMessage], bool]
-    has_broker: bool
 
     def job_in(self, message: OutboxMessage) -> Job:
         """Decode a job, or raise ``SubscriptionError`` for a domain event."""
@@ -85,8 +83,8 @@ def check_finished(view: JobView) -> None:
 def _why_unfinished(view: JobView) -> str:
     if view.outcome is Outcome.PUBLISHED:
         return (
-            "was published, but this database has no result for it. It may still be in a broker, "
-            "or its result may have been purged: enqueue a new job if you know that it has finished"
+            "has left the outbox, but has no result here. It is a command to another service, or "
+            "had no subscriber, or its result was purged: enqueue a new job if it should run again"
         )
     if view.outcome is not Outcome.FAILED:
         return f"is {view.outcome}: wait until it has finished"

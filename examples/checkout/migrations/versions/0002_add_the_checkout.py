@@ -4,7 +4,7 @@ import sqlalchemy as sa
 from alembic import op
 
 from pragmatic_ddd_sqlalchemy.column_types import exact_text
-from pragmatic_ddd_sqlalchemy.migrations import create_tables, drop_tables
+from pragmatic_ddd_sqlalchemy.migrations import create_tables, drop_tables, upgrade_to_format_10
 
 revision = "0002"
 down_revision = "0001"
@@ -20,6 +20,7 @@ LIBRARY_TABLES = (
 
 def upgrade() -> None:
     create_tables(*LIBRARY_TABLES)
+    upgrade_to_format_10()
     op.create_table(
         "shop_checkout",
         sa.Column("id", sa.String(length=40), nullable=False),
@@ -51,4 +52,4 @@ def downgrade() -> None:
     op.drop_table("shop_shipment")
     op.drop_table("shop_payment")
     op.drop_table("shop_checkout")
-    drop_tables(*LIBRARY_TABLES)
+    drop_tables(*LIBRARY_TABLES, "outbox_destination", "outbox_format")

@@ -32,12 +32,14 @@ from pragmatic_ddd.application.outbox.config import OutboxRelayConfig
 from pragmatic_ddd.application.outbox.relay.heartbeat import Heartbeat
 from pragmatic_ddd.application.outbox.sending.failure_classification import BrokerHealth
 from pragmatic_ddd.application.outbox.sending.ordered import SendStrategy
+from pragmatic_ddd.application.outbox.sending.own_work import NO_OWN_WORK, IOwnWork
 from pragmatic_ddd.application.outbox.sending.results import Batch, BatchResults
 from pragmatic_ddd.application.outbox.sending.slow_sends import (
     SLOW_BATCH_SECONDS,
     BackupRelay,
     send_with_backup,
 )
+from pragmatic_ddd.application.outbox.store_internals import internals_of
 from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath
 from pragmatic_ddd.ports.outbox import IOutboxStore, ISingleConnectionStore
 from pragmatic_ddd.ports.outbox_message import ClaimedMessage
@@ -139,11 +141,18 @@ class BatchSteps:
     may_prefetch: bool = attrs.field(default=True, init=False)
     _prefetcher: "BatchPrefetcher" = attrs.field(init=False)
     _last_batch_took: float = attrs.field(default=0.0, init=False)
+    _has_claimed_only_jobs: bool = attrs.field(default=False, init=False)
     _last_claim_took: float = attrs.field(default=0.0, init=False)
 
     def __attrs_post_init__(self) -> None:
         start = self.threads.start
-        self.writer = ResultWriter(self.store, self.metrics, PublishPath.RELAY, start=start)
+        self.writer = ResultWriter(
+            self.store,
+            self.metrics,
+            PublishPath.RELAY,
+            start=start,
+            own_work=self.strategy.own_work,
+        )
         self._prefetcher = BatchPrefetcher(start=start)
 
     def claim(self) -> ClaimedBatch | None:
@@ -249,6 +258,8 @@ class BatchSteps:
 
     def _claim_now(self) -> tuple[list[ClaimedMessage], int]:
         """Claim a batch and return it with the size that was requested."""
+        if jobs := self._claim_jobs_during_outage():
+            return jobs, self.config.batch_size
         size = self.health.allowance(self.config.batch_size)
         if not size:
             return [], size
@@ -259,6 +270,25 @@ class BatchSteps:
             if not claimed:
                 self.health.give_back_probe()
         return claimed, size
+
+    def _claim_jobs_during_outage(self) -> list[ClaimedMessage]:
+        """Claim the jobs that need no broker. They take turns with a probe that is due."""
+        is_turn_of_probe = self._has_claimed_only_jobs and not self.health.probe_in
+        self._has_claimed_only_jobs = False
+        if not self.health.is_away or is_turn_of_probe:
+            return []
+        internals = internals_of(self.store)
+        names = self.strategy.own_work.local_job_names()
+        if internals is None or not names:
+            return []
+        jobs = internals.claim_jobs(
+            names,
+            batch_size=self.config.batch_size,
+            lease=self.config.lease,
+            confirmed_token=self.writer.confirmed_token,
+        )
+        self._has_claimed_only_jobs = bool(jobs)
+        return jobs
 
     def _claim_pending(self, size: int, confirmed_token: str | None) -> list[ClaimedMessage]:
         started = self.monotonic()
@@ -403,6 +433,7 @@ class ResultWriter:
         metrics: Counts the results.
         path: Identifies the sending path in logs and metrics.
         start: Runs a write in another thread.
+        own_work: Stores the deliveries of the confirmed messages.
         confirmed_token: The claim token of the batch being written in the background, if any.
         unwritten: Results that could not be written yet.
     """
@@ -411,6 +442,7 @@ class ResultWriter:
     metrics: IEventMetrics
     path: PublishPath
     start: StartTask = attrs.field(default=start_task)
+    own_work: IOwnWork = NO_OWN_WORK
     confirmed_token: str | None = attrs.field(default=None, init=False)
     unwritten: BatchResults = attrs.field(factory=BatchResults, init=False)
     _task: Task | None = attrs.field(default=None, init=False)
@@ -483,14 +515,14 @@ class ResultWriter:
 
     def _write_even_if_interrupted(self, outcome: BatchResults) -> None:
         try:
-            outcome.write(self.store, self.metrics, self.path)
+            outcome.write(self.store, self.metrics, self.path, self.own_work)
         except KeyboardInterrupt:  # retry now, because the process is probably about to exit
-            outcome.write(self.store, self.metrics, self.path)
+            outcome.write(self.store, self.metrics, self.path, self.own_work)
             raise
 
     def _write_or_log(self, outcome: BatchResults) -> None:
         try:
-            outcome.write(self.store, self.metrics, self.path)
+            outcome.write(self.store, self.metrics, self.path, self.own_work)
         except BaseException as error:  # the thread's outermost frame
             self.unwritten.add(outcome)
             if not isinstance(error, Exception):

@@ -6,6 +6,7 @@ import attrs
 
 from pragmatic_ddd.application.outbox.relay.copying import ICopier
 from pragmatic_ddd.application.outbox.relay_progress import RelayProgress
+from pragmatic_ddd.application.outbox.sending.own_work import NO_OWN_WORK, IOwnWork
 from pragmatic_ddd.ports.outbox import IOutboxStore
 
 # Takes the store with the relay's timeout and health check, and the relay's ``wake``.
@@ -24,6 +25,7 @@ class RelayCollaborators:
             ``polls_sooner``. Wake the relay when that ends.
         new_copier: Lets ``run`` bypass the event manager where the database can copy the rows.
         progress: Where the relay reports whether it keeps up, and that it has drained the outbox.
+        own_work: Passes the rows to the subscribers of the application.
     """
 
     checks_subscribers: bool = True
@@ -31,3 +33,4 @@ class RelayCollaborators:
     has_backlog: Callable[[], bool] | None = None
     new_copier: CopierFactory | None = None
     progress: RelayProgress = attrs.field(factory=RelayProgress)
+    own_work: IOwnWork = NO_OWN_WORK

@@ -100,7 +100,7 @@ class Heartbeat:
         return ComponentHealth.not_ready(problem) if problem else ComponentHealth.ready()
 
     def _stalled(self, symptom: str) -> ComponentHealth:
-        """Without a broker, a send stores deliveries, and so it may be waiting for a lock too."""
+        """The relay also stores deliveries, and so it may be waiting for a lock there."""
         now = time.monotonic()
         overdue_seconds = _overdue_seconds(self.config)
         delivery_calls = _watches_of(self.store, is_connect=False)

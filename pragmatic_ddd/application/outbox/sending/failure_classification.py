@@ -44,6 +44,7 @@ from pragmatic_ddd.errors import (
 )
 from pragmatic_ddd.ports.events import Receipt
 from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath
+from pragmatic_ddd.ports.outbox_claim import STORED_RECEIPT
 from pragmatic_ddd.ports.outbox_message import ClaimedMessage, Delivered, FailedTry
 
 _logger = logging.getLogger(__name__)
@@ -269,6 +270,12 @@ class ResultClassifier:
             )
             self._add_failure(claimed, response, outcome, final=False)
         return False
+
+    def accept_local_job(self, claimed: ClaimedMessage, outcome: BatchResults) -> None:
+        """Add a job that needs no confirmation. It shows nothing about the broker's health."""
+        outcome.sent.append(Delivered(claimed=claimed, receipt=STORED_RECEIPT))
+        if self.health.is_away:
+            self.health.give_back_probe()
 
     def postpone(self, claimed: ClaimedMessage, error: Exception) -> FailedTry:
         """Return an uncounted failure with a backoff; a released message would be due at once."""

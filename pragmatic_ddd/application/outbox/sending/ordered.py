@@ -27,6 +27,7 @@ from pragmatic_ddd.application.outbox.sending.failure_classification import (
     ResultClassifier,
     is_user_interrupt,
 )
+from pragmatic_ddd.application.outbox.sending.own_work import NO_OWN_WORK, IOwnWork
 from pragmatic_ddd.application.outbox.sending.results import Batch, BatchResults, Sender
 from pragmatic_ddd.application.outbox.sending.send_context import SendContext, current_send
 from pragmatic_ddd.errors import BrokerUnavailableError, EventUnconfirmedError
@@ -74,6 +75,7 @@ class LaneStrategy:
         monotonic: The clock that lease deadlines refer to, in seconds.
         store: The outbox, for the ``SendContext``.
         start: Runs additional senders in other threads.
+        own_work: Keeps local jobs from the event manager.
     """
 
     publisher: IStoredEventPublisher
@@ -81,6 +83,7 @@ class LaneStrategy:
     monotonic: Callable[[], float] = time.monotonic
     store: IOutboxStore | None = None
     start: StartTask = start_task
+    own_work: IOwnWork = NO_OWN_WORK
     _longest_call_seconds: float = attrs.field(init=False)
     _pipelined: "PipelinedStrategy" = attrs.field(init=False)
 
@@ -91,6 +94,7 @@ class LaneStrategy:
             classifier=self.classifier,
             monotonic=self.monotonic,
             store=self.store,
+            own_work=self.own_work,
         )
 
     @_longest_call_seconds.default
@@ -234,12 +238,16 @@ class LaneStrategy:
         """Send one message, add its result, and return whether it was confirmed."""
         if self.classifier.dead_letter_if_exhausted(claimed, outcome):
             return False
+        if self.own_work.is_local_job(claimed.message):
+            self.classifier.accept_local_job(claimed, outcome)
+            return True
+        message = self.own_work.to_publish(claimed.message)
         response: object
         # For subscribers in this process.
         token = current_attempt.set(AttemptState(attempt=claimed.attempts + 1))
         send_token = current_send.set(SendContext(self.store, (claimed,), self.monotonic))
         try:
-            response = self.publisher.publish_stored(claimed.message)
+            response = self.publisher.publish_stored(message)
         except BaseException as error:
             # Nothing that an adapter or a subscriber raises, not even SystemExit, may stop
             # this thread or the other aggregates.
@@ -303,12 +311,14 @@ class PipelinedStrategy:
         classifier: Turns its responses into results.
         monotonic: The clock that lease deadlines refer to, in seconds.
         store: The outbox, for the ``SendContext``.
+        own_work: Keeps local jobs from the event manager.
     """
 
     publisher: IStoredEventPublisher
     classifier: ResultClassifier
     monotonic: Callable[[], float] = time.monotonic
     store: IOutboxStore | None = None
+    own_work: IOwnWork = NO_OWN_WORK
     _longest_call_seconds: float = attrs.field(init=False)
 
     @_longest_call_seconds.default
@@ -371,7 +381,7 @@ class PipelinedStrategy:
         self, waiting: Sequence[_Lane], limit: int, outcome: BatchResults, publish: _PublishRuns
     ) -> list[_Lane]:
         """Send up to ``limit`` messages of each lane and return the lanes that can continue."""
-        sendable = [lane for lane in waiting if self._may_be_sent(lane[0], outcome)]
+        sendable = [lane for lane in waiting if self._has_message_to_publish(lane, outcome)]
         runs = [self._run_of(lane, limit) for lane in sendable]
         heads = [lane[0] for lane in sendable]
         token = current_send.set(SendContext(self.store, heads, self.monotonic))
@@ -416,23 +426,30 @@ class PipelinedStrategy:
                 outcome.failed.append(self.classifier.postpone(claimed, error))
             return False
 
-    def _may_be_sent(self, claimed: ClaimedMessage, outcome: BatchResults) -> bool:
-        if self.classifier.dead_letter_if_exhausted(claimed, outcome):
-            return False
-        return ends_in_lease(claimed, self._longest_call_seconds, self.monotonic())
+    def _has_message_to_publish(self, lane: _Lane, outcome: BatchResults) -> bool:
+        """Take the local jobs from the head of a lane, and return whether the rest may be sent."""
+        while lane:
+            head = lane[0]
+            if self.classifier.dead_letter_if_exhausted(head, outcome):
+                return False
+            if not self.own_work.is_local_job(head.message):
+                return ends_in_lease(head, self._longest_call_seconds, self.monotonic())
+            self.classifier.accept_local_job(head, outcome)
+            lane.popleft()
+        return False
 
     def _run_of(self, lane: _Lane, limit: int) -> list[OutboxMessage]:
         """Return the head of a lane and the successors that may be sent with it."""
-        run = [lane[0].message]
+        run = [self.own_work.to_publish(lane[0].message)]
         if min(limit, len(lane)) == 1 or _must_go_alone(lane[0]) or self.classifier.health.is_away:
             return run
         now = self.monotonic()
         for successor in islice(lane, 1, limit):
-            if _must_go_alone(successor) or not ends_in_lease(
-                successor, self._longest_call_seconds, now
-            ):
+            if _must_go_alone(successor) or self.own_work.is_local_job(successor.message):
                 break
-            run.append(successor.message)
+            if not ends_in_lease(successor, self._longest_call_seconds, now):
+                break
+            run.append(self.own_work.to_publish(successor.message))
         return run
 
     def _publish_one(self, runs: Sequence[Sequence[OutboxMessage]]) -> Sequence[Sequence[object]]:
@@ -483,14 +500,25 @@ def strategy_for(
     monotonic: Callable[[], float],
     start: StartTask,
     store: IOutboxStore | None = None,
+    *,
+    own_work: IOwnWork = NO_OWN_WORK,
 ) -> SendStrategy:
     """Choose pipelined sends if the event manager supports them, and single sends otherwise."""
     if is_pipelined(publisher):
         return PipelinedStrategy(
-            publisher=publisher, classifier=classifier, monotonic=monotonic, store=store
+            publisher=publisher,
+            classifier=classifier,
+            monotonic=monotonic,
+            store=store,
+            own_work=own_work,
         )
     return LaneStrategy(
-        publisher=publisher, classifier=classifier, monotonic=monotonic, store=store, start=start
+        publisher=publisher,
+        classifier=classifier,
+        monotonic=monotonic,
+        store=store,
+        start=start,
+        own_work=own_work,
     )
 
 

@@ -10,6 +10,7 @@ import attrs
 
 from pragmatic_ddd.application.logs.log_fields import message_fields
 from pragmatic_ddd.application.metrics import record_metric, report_confirmed
+from pragmatic_ddd.application.outbox.sending.own_work import NO_OWN_WORK, IOwnWork
 from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath
 from pragmatic_ddd.ports.outbox import IOutboxStore
 from pragmatic_ddd.ports.outbox_message import ClaimedMessage, Delivered, FailedTry
@@ -88,7 +89,13 @@ class BatchResults:
         self.dead = [failure for failure in self.dead if failure.claimed is not claimed]
         return len(self) < count
 
-    def write(self, store: IOutboxStore, metrics: IEventMetrics, path: PublishPath) -> None:
+    def write(
+        self,
+        store: IOutboxStore,
+        metrics: IEventMetrics,
+        path: PublishPath,
+        own_work: IOwnWork = NO_OWN_WORK,
+    ) -> None:
         """Write the results to the store with one call per list, emptying each list in turn.
 
         The order matters: successors are released before a dead letter blocks them. Further
@@ -99,7 +106,7 @@ class BatchResults:
                 leases expire.
         """
         if self.sent:
-            accepted = store.mark_sent(self.sent)
+            accepted = own_work.mark_sent(store, self.sent)
             recorded = self._recorded(accepted, store)
             sent, self.sent = self.sent, []
             self._report_lost(accepted, sent, metrics, path)

@@ -12,7 +12,6 @@ _BROKER = "change-the-broker.md"
 _RESTORE = "restore.md"
 _REMOVE = "pragmatic-ddd subscribers remove"
 _RENAME = "pragmatic-ddd subscribers rename warehouse packing"
-_MOVE = "pragmatic-ddd subscribers move --from-group shop --app shop:app"
 
 
 class Command(enum.Enum):
@@ -27,8 +26,7 @@ class Command(enum.Enum):
     PREVIEW_RENAME = _CHANGE, f"{_RENAME} --dry-run"
     RENAME = _CHANGE, _RENAME
     CREATE_TOPICS = _BROKER, "pragmatic-ddd topics create --app shop:app"
-    PREVIEW_MOVE = _BROKER, f"{_MOVE} --dry-run"
-    MOVE = _BROKER, f"{_MOVE} --yes"
+    MOVE = _BROKER, "pragmatic-ddd move-outbox --app shop:app"
     RESTORE = _RESTORE, "pg_restore --exit-on-error --dbname billing_restored billing.dump"
     ANALYZE = _RESTORE, "psql billing_restored -c 'ANALYZE'"
     REWIND = (

@@ -55,7 +55,12 @@ def _broker_arguments() -> dict[str, Any]:
 
 
 _router = Router()
-_router.saga(Checkout)
+# With a broker, another service can publish these events too; see the step ``restore``.
+_TOPIC = _RELEASE.topic
+_router.saga(
+    Checkout,
+    topic={model.CheckoutStarted: _TOPIC, model.PaymentReceived: _TOPIC} if _TOPIC else None,
+)
 app = Application.service(
     model.SERVICE,
     sa.create_engine(_RELEASE.database_url),
@@ -71,7 +76,7 @@ def _record(handler: str, event: model.OrderChanged, session: orm.Session) -> No
     session.add(model.JournalEntry(handler=handler, order_id=order_id, step=event.step))
 
 
-@app.subscriber(_RELEASE.ledger_name, retry=Retry(give_up_on=[ValueError]))
+@app.subscriber(_RELEASE.ledger_name, topic=_TOPIC, retry=Retry(give_up_on=[ValueError]))
 def book(event: model.OrderChanged, session: orm.Session) -> None:
     if event.is_faulty and Path(_RELEASE.fault_file).exists():
         raise ValueError("this event fails until the fault is repaired")
@@ -80,18 +85,18 @@ def book(event: model.OrderChanged, session: orm.Session) -> None:
     _record("ledger", event, session)
 
 
-@app.subscriber("receipts", depends_on=[_RELEASE.ledger_name])
+@app.subscriber("receipts", topic=_TOPIC, depends_on=[_RELEASE.ledger_name])
 def write_receipt(event: model.OrderChanged, session: orm.Session) -> None:
     _record("receipts", event, session)
 
 
 if _RELEASE.has_loyalty:
 
-    @app.subscriber("loyalty")
+    @app.subscriber("loyalty", topic=_TOPIC)
     def award_points(_event: model.OrderChanged) -> None:
         pass
 
-    @app.subscriber(_RELEASE.ledger_name)
+    @app.subscriber(_RELEASE.ledger_name, topic=_TOPIC)
     def count_view(_event: model.OrderViewed) -> None:
         pass
 

@@ -6,7 +6,6 @@ from collections.abc import Callable
 
 from tests.acceptance.e2e.lifecycle import audit
 from tests.acceptance.e2e.lifecycle.commands import Command
-from tests.acceptance.e2e.lifecycle.model import SERVICE
 from tests.acceptance.e2e.lifecycle.scenario import Scenario, url_of
 from tests.support import servers
 from tests.support.brokers.topics import group_of
@@ -72,8 +71,7 @@ def _add_broker(scenario: Scenario) -> None:
     with scenario.traffic.running():
         scenario.accumulate_work()
         scenario.deployment.follow(Command.CREATE_TOPICS)
-        _expect_advice(scenario, f"subscribers move --from-group {SERVICE}")
-        scenario.deployment.follow(Command.PREVIEW_MOVE)
+        _expect_advice(scenario, "move-outbox")
     _stop(scenario)
     scenario.deployment.follow(Command.MOVE)
     _start_and_resend(scenario)

@@ -16,9 +16,10 @@ from pathlib import Path
 
 import sqlalchemy as sa
 
+from examples.checkout.settings import Settings
 from tests.acceptance.e2e.web.audit import VIOLATIONS, audit
 from tests.acceptance.e2e.web.clients import Clients
-from tests.acceptance.e2e.web.server import STORED, journal
+from tests.acceptance.e2e.web.server import AUDITOR_SCHEMA, STORED, create_auditor, journal
 from tests.support.brokers.catalogue import broker
 from tests.support.databases import own_database
 from tests.support.script import ROOT
@@ -63,8 +64,8 @@ def run_web(over: str) -> dict[str, int]:
         migrate = ["-m", "alembic", "-c", "examples/checkout/alembic.ini", "upgrade", "head"]
         subprocess.run([sys.executable, *migrate], cwd=ROOT, env=environment, check=True)
         engine = sa.create_engine(url, poolclass=sa.NullPool, isolation_level="AUTOCOMMIT")
+        _create_auditor_tables(engine, environment)
         with engine.connect() as connection, _uvicorn(environment, log) as (server, address):
-            journal.create(connection)
             clients = Clients(REQUESTS, halfway=lambda: _kill_a_worker(server, connection))
             asyncio.run(clients.run(address))
             _wait_for_subscribers(connection, clients)
@@ -96,6 +97,18 @@ def broken_rules(figures: dict[str, int]) -> list[str]:
     if figures["accepted"] < REQUESTS // 2:
         broken.append(f"accepted is {figures['accepted']}, below {REQUESTS // 2}")
     return broken
+
+
+def _create_auditor_tables(engine: sa.Engine, environment: dict[str, str]) -> None:
+    settings = Settings(
+        database_url=environment["SHOP_DATABASE_URL"],
+        broker_url=environment["SHOP_BROKER_URL"],
+        topic=environment["SHOP_TOPIC"],
+    )
+    with engine.connect() as connection:
+        connection.execute(sa.schema.CreateSchema(AUDITOR_SCHEMA))
+        create_auditor(settings).store.table.metadata.create_all(connection)
+        journal.create(connection)
 
 
 @contextlib.contextmanager

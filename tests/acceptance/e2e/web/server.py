@@ -1,27 +1,33 @@
-"""The example's API, plus a middleware that cancels requests and a subscriber that journals."""
+"""The example's API, plus a middleware that cancels requests and a service that journals."""
 
 import asyncio
 import contextlib
 import logging
 import os
 import time
+from collections.abc import AsyncIterator
 
 import anyio
 import attrs
 import sqlalchemy as sa
-from sqlalchemy.ext.asyncio import AsyncSession
+from fastapi import FastAPI
+from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, create_async_engine
 from starlette.datastructures import Headers
 from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from examples.checkout.api import create_api
-from examples.checkout.composition_root import create_app
+from examples.checkout.contracts import ContractEvent
+from examples.checkout.orders.domain import OrderEvent, PaymentOverdue
+from examples.checkout.settings import Settings
 from pragmatic_ddd import DomainEvent
 from pragmatic_ddd.application.durable.intake import Intake
+from pragmatic_ddd_app import Application
 
 CANCEL_AFTER = "x-cancel-after"  # a multiple of the typical duration of a request
 CANCEL_WITH = "x-cancel-with"
 CANCELLED = 504
+AUDITOR_SCHEMA = "auditor"
 STORED = "passed to the delivery store:"
 
 # Without a unique event id, so that an event that is applied twice has two rows.
@@ -38,10 +44,38 @@ journal = sa.Table(
 
 def create_server() -> ASGIApp:
     logging.basicConfig(format="%(asctime)s %(process)d %(levelname)s %(name)s: %(message)s")
-    _print_stored_events()
-    app = create_app()
+    settings = Settings.from_environment()
+    auditor = create_auditor(settings)
+    _print_stored_events(auditor_group(settings))
+    api = create_api()
+    orders_lifespan = api.router.lifespan_context
 
-    @app.subscriber("journal")
+    @contextlib.asynccontextmanager
+    async def lifespan(server: FastAPI) -> AsyncIterator[None]:
+        async with auditor.lifespan(), orders_lifespan(server):
+            yield
+
+    api.router.lifespan_context = lifespan
+    return Cancelling(api)
+
+
+def auditor_group(settings: Settings) -> str:
+    return f"{settings.topic}-auditor"
+
+
+def create_auditor(settings: Settings) -> Application[AsyncEngine]:
+    """Create a second service, which receives the orders' events through the broker."""
+    app = Application.service(
+        auditor_group(settings),
+        create_async_engine(settings.database_url),
+        metadata=sa.MetaData(schema=AUDITOR_SCHEMA),
+        events=[ContractEvent, OrderEvent, PaymentOverdue],
+        broker=settings.broker_url,
+        topic=settings.topic,
+        roles="consume",
+    )
+
+    @app.subscriber("journal", topic=settings.topic)
     async def record(event: DomainEvent, session: AsyncSession) -> None:
         row = sa.insert(journal).values(
             event_id=event.event_id,
@@ -51,16 +85,18 @@ def create_server() -> ASGIApp:
         )
         await session.execute(row)
 
-    return Cancelling(create_api(app))
+    return app
 
 
-def _print_stored_events() -> None:
+def _print_stored_events(group: str) -> None:
     """Show that duplicates have arrived, because the store drops them without a trace."""
     store = Intake.store
 
     def printing(self, events):
         names = store(self, events)
-        os.write(1, "".join(f"{STORED} {event.message.message_id}\n" for event in events).encode())
+        if self.deliveries.group == group:
+            lines = [f"{STORED} {event.message.message_id}\n" for event in events]
+            os.write(1, "".join(lines).encode())
         return names
 
     Intake.store = printing  # type: ignore[method-assign]  # only in the server's processes

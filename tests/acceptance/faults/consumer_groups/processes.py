@@ -7,7 +7,6 @@ import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import attrs
 import sqlalchemy as sa
@@ -17,7 +16,7 @@ from pragmatic_ddd import DomainEvent
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_rocketmq import RocketMqConfig, RocketMqEventManager
-from pragmatic_ddd_sqlalchemy import durable_tables, outbox_table
+from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, durable_tables, outbox_table
 from tests.support.brokers.topics import only
 
 AGGREGATES = 20
@@ -25,6 +24,7 @@ GROUPS = ("by_hand", "durable")
 
 METADATA = sa.MetaData()
 OUTBOX = outbox_table(METADATA)
+_CONSUMER_OUTBOX = outbox_table(METADATA, "journal_outbox")  # the durable group is a second service
 durable_tables(METADATA)
 # It has no unique key, so an event that is handled twice leaves two rows.
 JOURNAL = sa.Table(
@@ -70,7 +70,8 @@ class Processes:
     def publish(self, stop_file: Path) -> None:
         """Commit events until the file exists, delete it, and relay until killed."""
         _log_to_standard_error()
-        with self._application(roles="write,relay") as app:
+        app = self._application("shop", OUTBOX, roles="write,relay")
+        with app:
             for number in itertools.takewhile(lambda _: not stop_file.exists(), itertools.count()):
                 aggregate = aggregate_of(number)
                 event = Numbered(aggregate_id=aggregate, number=number, raised_at=time.monotonic())
@@ -102,8 +103,8 @@ class Processes:
             is_stopping.wait()
 
     def _durable_consumer(self, group: str, record: _Handler) -> Application[sa.Engine]:
-        app = self._application(roles="consume", group=group)
-        app.subscriber("journal")(record)
+        app = self._application(group, _CONSUMER_OUTBOX, roles="consume")
+        app.subscriber("journal", topic=self.topic)(record)
         return app
 
     def _consumer_by_hand(self, group: str, record: _Handler) -> RocketMqEventManager:
@@ -120,16 +121,18 @@ class Processes:
         events.register_subscriber("journal", Numbered, record_in_transaction)
         return events
 
-    def _application(self, **arguments: Any) -> Application[sa.Engine]:  # noqa: ANN401  # forwarded
+    def _application(self, name: str, outbox: sa.Table, *, roles: str) -> Application[sa.Engine]:
+        engine = sa.create_engine(self.database_url)
         return Application.service(
-            "shop",
-            sa.create_engine(self.database_url),
-            metadata=sa.MetaData(),
+            name,
+            engine,
+            metadata=METADATA,
+            store=SqlAlchemyOutboxStore(engine, outbox, separate_pool=True),
+            roles=roles,
             events=[Numbered],
             broker=f"rocketmq://{self.name_server}",
             topic=self.topic,
             settings=_SETTINGS,
-            **arguments,
         )
 
 

@@ -1,11 +1,7 @@
-"""A worker that also sends mails: jobs whose handler has no session.
-
-This file also runs as a script on an export of 1.0.0rc2, so it may only import what that has.
-"""
+"""A worker that also sends mails: jobs whose handler has no session."""
 
 import asyncio
 import datetime as dt
-import sys
 import time
 from typing import Any
 
@@ -14,10 +10,11 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
+from pragmatic_ddd.application.outbox.config import LARGE_COMMIT_SIZE
 from pragmatic_ddd.application.outbox.eager.publisher import EagerOutboxPublisher
 from pragmatic_ddd_app import Application, Job, Retry, enqueue
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
-from tests.acceptance.faults.durable import shop, traced_worker
+from tests.acceptance.faults.durable import shop
 from tests.acceptance.faults.durable.verdict import Call
 from tests.acceptance.faults.durable.worker import Worker, _wrap, async_url
 from tests.acceptance.faults.neighbours.trace import Trace
@@ -62,9 +59,9 @@ def enqueue_mails(session: orm.Session, order: int, step: int) -> None:
 
 @attrs.frozen(kw_only=True)
 class BulkWorker(Worker):
-    """Only the current release commits mails, so that its own relay gets the bulks."""
+    """Only the worker that ``announces`` commits mails, so that its own relay gets the bulks."""
 
-    is_current: bool = False
+    announces: bool = False
 
     def _application(self) -> Application[Any]:
         url = sa.make_url(self.database_url)
@@ -88,9 +85,9 @@ class BulkWorker(Worker):
 
         declare = app.subscriber("mails", concurrency=CONCURRENCY, retry=_RETRY)
         declare(send_async if self.is_async else send)
-        if self.is_current:
+        if self.announces:
             app.subscriber("mailer")(_announce_async if self.is_async else _announce)
-            self._trace_new_paths(trace)
+            self._trace_paths(trace)
         return app
 
     def _start(self, mail: SendMail, trace: Trace) -> Call:
@@ -103,10 +100,7 @@ class BulkWorker(Worker):
             raise ValueError("this mail fails once")
         return call
 
-    def _trace_new_paths(self, trace: Trace) -> None:
-        # Only the current release calls this, and the old one need not have this internal name.
-        from pragmatic_ddd.application.outbox.config import LARGE_COMMIT_SIZE
-
+    def _trace_paths(self, trace: Trace) -> None:
         def note_bulk(is_for_relay, count) -> None:
             if is_for_relay and count >= LARGE_COMMIT_SIZE:  # and not a small commit of a burst
                 trace.write("bulk", _NO_CALL)
@@ -135,8 +129,3 @@ def _announce(event: shop.Changed, session: orm.Session) -> None:
 
 async def _announce_async(event: shop.Changed, session: AsyncSession) -> None:
     _announce(event, session.sync_session)
-
-
-if __name__ == "__main__":
-    traced_worker.Worker = BulkWorker  # the export's main function takes no class
-    traced_worker.main(*sys.argv[1:])

@@ -1,7 +1,6 @@
-"""The scenario in which both releases are killed amid bulks, small commits and shared commits."""
+"""The scenario in which two workers are killed amid bulks, small commits and shared commits."""
 
 import contextlib
-import functools
 from collections.abc import Callable, Iterator
 
 import sqlalchemy as sa
@@ -9,12 +8,6 @@ import sqlalchemy as sa
 from tests.acceptance.faults.children import Child
 from tests.acceptance.faults.durable import bulk_worker
 from tests.acceptance.faults.durable.bulk_worker import BulkWorker, SendMail, mails_of
-from tests.acceptance.faults.durable.mixed_releases import (
-    exec_old_worker,
-    fields_of,
-    kill,
-    old_release,
-)
 from tests.acceptance.faults.durable.run import ORDERS, Run
 from tests.acceptance.faults.durable.verdict import Call, judge_calls_without_session
 from tests.acceptance.faults.neighbours.trace import Trace
@@ -25,23 +18,22 @@ _LIVE_CALLS = 12  # that a worker must finish before it is killed
 
 
 def bulks(run: Run) -> None:
-    """The current code is killed thrice, twice before a shared commit; then 1.0.0rc2 is killed."""
-    fields = fields_of(run.worker)
-    current_worker = BulkWorker(folder=run.folder, is_current=True, **fields)
-    with old_release() as export, contextlib.closing(_Mails(run)) as mails:
+    """The announcer is killed thrice, twice before a shared commit; then its peer is killed."""
+    names = ("database_url", "broker", "topic", "folder", "is_async", "roles")
+    fields = {name: getattr(run.worker, name) for name in names}
+    announce = BulkWorker(announces=True, **fields).run
+    with contextlib.closing(_Mails(run)) as mails:
         mails.write()
         backdated = mails.count_backdated()  # now, because a claim replaces the due time
-        current = run.start_program(current_worker.run)  # first, to register its subscriber
-        old = run.start_program(
-            functools.partial(exec_old_worker, bulk_worker, export, run.folder, fields)
-        )
+        announcer = run.start_program(announce)  # first, to register its subscriber
+        peer = run.start_program(BulkWorker(**fields).run)
         for is_held in (True, False, True):
-            mails.write_until_busy(current)
+            mails.write_until_busy(announcer)
             with mails.holding_shared_commit() if is_held else contextlib.nullcontext():
-                kill(run, current)
-            current = run.start_program(current_worker.run)
-        mails.write_until_busy(old)
-        kill(run, old)
+                run.kill(announcer)
+            announcer = run.start_program(announce)
+        mails.write_until_busy(peer)
+        run.kill(peer)
         with contextlib.suppress(TimeoutError):  # the verdict counts what is missing
             run.wait(lambda: not mails.missing(), "the mails")
         run.drain()
@@ -62,7 +54,7 @@ def bulks(run: Run) -> None:
 
 
 class _Mails:
-    """The current worker commits the mails of the run's orders, and this process those of another.
+    """The announcer commits the mails of the run's orders, and this process those of another.
 
     This process has no eager publisher, so its small commits pass its bulks in the outbox.
     """

@@ -63,7 +63,8 @@ def fault_cases(*, quick: bool) -> list[Case]:
     cases: list[Case] = []
     for number, scenario in enumerate(SCENARIOS):
         # Without a broker, the suspended process would also be the relay; see ``stale_owner``.
-        brokers = ["redis"] if scenario.startswith("suspend") else ["redis", LOCAL]
+        # The other scenarios then also kill the sender, and cut it off.
+        brokers = ["redis"] if scenario.startswith(("suspend", "sender")) else ["redis", LOCAL]
         if scenario == "bulks":  # only without a broker does a worker have a relay
             chosen = list(itertools.product(("postgresql", "mariadb"), STYLES, [LOCAL]))
         elif scenario == WAL_SCENARIO:
@@ -74,12 +75,6 @@ def fault_cases(*, quick: bool) -> list[Case]:
                 (DATABASES[(number + turn) % 3], STYLES[(number + turn) % 2], brokers[-turn])
                 for turn in (0, 1)
             ]
-            if scenario == "mixed_releases":  # their statements differ on the database servers
-                chosen = [
-                    ("postgresql", "sync", LOCAL),
-                    ("postgresql", "async", "redis"),
-                    ("mariadb", "sync", LOCAL),
-                ]
         else:
             chosen = list(itertools.product(DATABASES, STYLES, brokers))
         cases += [Case(scenario, *combination) for combination in chosen]
@@ -161,8 +156,8 @@ def _run(case: Case, folder: Path) -> dict[str, Any]:
 
     def create_topics() -> None:
         if over is not None:
-            over.create_topic(topic)
-            over.create_topic(f"{topic}-audit")
+            for name in (topic, worker.audit_topic, worker.own_topic):
+                over.create_topic(name)
             over.create_group(group_of(topic))
 
     with contextlib.closing(contextlib.ExitStack()) as stack:  # drops the database after errors too
@@ -179,6 +174,6 @@ def _run(case: Case, folder: Path) -> dict[str, Any]:
         stack.callback(run.close)
         run.wait(run.fork(create_topics).has_ended, "the topics")  # a client may start threads
         if over is not None:
-            run.start(roles="relay")
+            run.start_relays()
         SCENARIOS[case.scenario](run)
         return run.finish()

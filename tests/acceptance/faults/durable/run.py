@@ -28,6 +28,7 @@ class Run(Supervisor):
     Attributes:
         subscribers: Those that must receive the events that are committed from now on.
         dead_letters: The calls that must be dead-lettered. No other may be.
+        sender: With a broker, the process that relays the events that the handlers raise.
     """
 
     def __init__(self, worker: Worker, patience: float) -> None:
@@ -35,14 +36,21 @@ class Run(Supervisor):
         self.worker = worker
         self.subscribers = {"single", "batch", "dependent", "delayed", "follow_up"}
         self.dead_letters = {FAILING}
+        self.sender: Child | None = None
         self._expected: set[Call] = set()
         self._overdue: set[Call] = set()
         self._step = 0
         self._app = worker.new_application(self.engine, events=shop.EVENTS, roles=[])
-        shop.Base.metadata.create_all(self.engine)
-        with self._app.session() as session, session.begin():
-            for number in range(ORDERS):
-                session.add_all([shop.Order(id=number), shop.Invoice(id=number)])
+        self._writer = self._app if worker.broker is None else worker.new_storefront(roles=[])
+        for app, aggregate in ((self._app, shop.Invoice), (self._writer, shop.Order)):
+            shop.Base.metadata.create_all(app.engine)
+            with app.session() as session, session.begin():
+                session.add_all(aggregate(id=number) for number in range(ORDERS))
+
+    def start_relays(self) -> None:
+        """Start the senders of both services of a run with a broker."""
+        self.start_program(self.worker.run_storefront)
+        self.sender = self.start(roles="relay")
 
     def start(self, **changes: Any) -> Child:  # noqa: ANN401  # fields of Worker
         """Start a worker, and wait until it is running or has ended."""
@@ -51,12 +59,13 @@ class Run(Supervisor):
     def close(self) -> None:
         super().close()
         self._app.store.close()
+        self._writer.store.close()
 
     def write(self, steps: int = 2) -> None:
         """Commit this many further events of each order, in one transaction."""
         types = {ADDED.get(name, shop.Changed) for name in self.subscribers}
         new = range(self._step + 1, self._step + steps + 1)
-        with self._app.session() as session, session.begin():
+        with self._writer.session() as session, session.begin():
             for order in session.scalars(sa.select(shop.Order)).all():
                 for step in new:
                     for create in types:

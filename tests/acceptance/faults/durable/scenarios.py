@@ -8,8 +8,8 @@ import time
 from collections.abc import Callable, Iterator
 
 from pragmatic_ddd.errors import SubscriptionError
+from tests.acceptance.faults.children import Child
 from tests.acceptance.faults.durable.bulks import bulks
-from tests.acceptance.faults.durable.mixed_releases import mixed_releases
 from tests.acceptance.faults.durable.run import Run
 from tests.acceptance.faults.durable.shop import TABLES
 from tests.acceptance.faults.durable.verdict import Call
@@ -22,18 +22,37 @@ _KILL_POINTS = (
     *("in_single", "before_single_commit", "after_single_commit"),
     *("in_batch", "before_batch_commit", "after_batch_commit", "before_release"),
 )
+_SENDER_POINTS = ("after_confirmation", "before_store_commit", "after_store_commit")
+# So that another sender soon takes over the rows of a killed one. They fit Redis only.
+_SHORT_LEASE = {"outbox.lease": "7s", "outbox.grace": "7s", "redis.send-timeout": "1s"}
 _SUSPEND_POINTS = ("before_store_commit", "before_single", "in_single")
 # Longer than the lease, a subscriber's retries, the broker's retries and SQLite's busy timeout.
 _OUTAGE_SECONDS = 8
 
 
 def _kill(point: str, run: Run) -> None:
-    victim = run.start(trap=Trap(point=point, nth=2))
-    _write_until(run, victim.has_ended, point)
-    if victim.status != -signal.SIGKILL:
-        raise RuntimeError(f"expected SIGKILL at {point}, got the exit code {victim.status}")
-    run.write(1)
+    _write_until_killed(run, run.start(trap=Trap(point=point, nth=2)), point)
     run.start()
+
+
+def _kill_sender(point: str, run: Run) -> None:
+    """The relay dies between the broker's confirmation and the end of its own transaction."""
+    run.stop(run.sender)
+    victim = run.start(roles="relay", trap=Trap(point=point), settings=_SHORT_LEASE)
+    run.start()
+    _write_until_killed(run, victim, point)
+    run.start(roles="relay")
+
+
+def _outage_of_sender(run: Run) -> None:
+    """The relay loses its database for longer than its lease, after the broker's confirmation."""
+    run.stop(run.sender)
+    run.start(roles="relay", is_gated=True, settings=_SHORT_LEASE)
+    run.start()
+    with contextlib.ExitStack() as outage:
+        with run.holding("after_confirmation"):
+            outage.enter_context(_unreachable_database(run))
+        time.sleep(_OUTAGE_SECONDS)
 
 
 def _poison(run: Run) -> None:
@@ -92,12 +111,7 @@ def _outage(run: Run) -> None:
             run.holding("before_single" if is_sqlite else "in_single"),
             run.holding("before_store"),
         ):
-            if is_sqlite:
-                outage.enter_context(_write_lock(run, run.patience))
-            else:
-                (run.folder / "outage").touch()
-                outage.callback((run.folder / "outage").unlink)
-                run.wait((run.folder / "held-outage").exists, "the gate to shut")
+            outage.enter_context(_unreachable_database(run))
         time.sleep(_OUTAGE_SECONDS)
     run.drain()
     for delivery in run.deliveries(TABLES.deliveries.c.attempts > 0):
@@ -135,9 +149,34 @@ def _deploy(run: Run) -> None:
 
 
 def _write_until(run: Run, is_reached: Callable[[], bool], point: str) -> None:
-    """Commit events once, because a suspended process may hold SQLite's write lock afterwards."""
+    """Commit once to the service's database, whose write lock a suspended process may hold."""
     run.write(3)
+    if run.worker.broker is not None:  # the consumer may have stored them all in one batch
+        run.wait(lambda: is_reached() or run.deliveries(), "the first deliveries")
+        run.write(1)
     run.wait(is_reached, f"the failpoint {point}")
+
+
+def _write_until_killed(run: Run, victim: Child, point: str) -> None:
+    _write_until(run, victim.has_ended, point)
+    if victim.status != -signal.SIGKILL:
+        raise RuntimeError(f"expected SIGKILL at {point}, got the exit code {victim.status}")
+    run.write(1)
+
+
+@contextlib.contextmanager
+def _unreachable_database(run: Run) -> Iterator[None]:
+    """Cut off the gated process, or lock SQLite."""
+    if run.engine.name == "sqlite":
+        with _write_lock(run, run.patience):
+            yield
+        return
+    (run.folder / "outage").touch()
+    try:
+        run.wait((run.folder / "held-outage").exists, "the gate to shut")
+        yield
+    finally:
+        (run.folder / "outage").unlink()
 
 
 @contextlib.contextmanager
@@ -166,7 +205,8 @@ SCENARIOS: dict[str, Callable[[Run], None]] = {
     **{f"suspend_{point}": functools.partial(_suspend, point) for point in _SUSPEND_POINTS},
     "rebalance": _rebalance,
     **{f"kill_{point}": functools.partial(_kill, point) for point in _KILL_POINTS},
-    "mixed_releases": mixed_releases,
+    **{f"sender_kill_{point}": functools.partial(_kill_sender, point) for point in _SENDER_POINTS},
+    "sender_outage": _outage_of_sender,
     "bulks": bulks,
     WAL_SCENARIO: functools.partial(_kill, "before_single_commit"),
 }

@@ -51,6 +51,11 @@ class Supervisor:
         if status := child.end(self.patience):
             self.problems.append(f"a worker exited with {status} after SIGTERM")
 
+    def kill(self, child: Child) -> None:
+        child.send(signal.SIGKILL)
+        if (status := child.wait(self.patience)) != -signal.SIGKILL:
+            raise RuntimeError(f"expected a running worker, got the exit code {status}")
+
     def close(self) -> None:
         for child in self._children:
             child.send(signal.SIGKILL)

@@ -25,6 +25,7 @@ from pragmatic_ddd.application.durable.intake import Intake
 from pragmatic_ddd.application.durable.processing import DeliveryProcessor
 from pragmatic_ddd_app import Application, Retry
 from pragmatic_ddd_app.runtime.copier import Copier
+from pragmatic_ddd_app.runtime.own_work import OwnWork
 from pragmatic_ddd_sqlalchemy.deliveries.appending import Appender
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from tests.acceptance.faults.durable import shop
@@ -56,6 +57,7 @@ class Worker:
 
     Attributes:
         broker: A name from ``tests/support/brokers``, or ``None``.
+        topic: With a broker, the orders belong to a storefront, which publishes to this topic.
         release: ``old`` has the subscriber ``retired``, and ``new`` has those in ``ADDED``.
         prepares_sqlite: Whether it passes ``prepare_sqlite=True``, which selects WAL mode.
         is_gated: Whether it connects through a gate or, on SQLite, waits briefly for a lock.
@@ -75,6 +77,16 @@ class Worker:
     trap: Trap | None = None
     settings: Mapping[str, object] = attrs.field(factory=dict)
     _failpoints: Failpoints = attrs.field(factory=Failpoints, init=False)
+
+    @property
+    def audit_topic(self) -> str:
+        """The storefront's second topic."""
+        return f"{self.topic}-audit"
+
+    @property
+    def own_topic(self) -> str:
+        """The topic of the events that this service's handlers raise."""
+        return f"{self.topic}-shop"
 
     def run(self) -> None:
         """Run until SIGTERM."""
@@ -106,6 +118,31 @@ class Worker:
             **arguments,
         )
 
+    def new_storefront(self, *, roles: Sequence[str]) -> Application[sa.Engine]:
+        """Create the second service of a run with a broker. It has a SQLite database of its own."""
+        over = broker(self.broker)
+        url = f"sqlite:///{self.folder}/storefront.db?timeout=60"
+        arguments = {}
+        if roles:  # the run's own process must not load a client, because it forks
+            settings = {
+                **_SETTINGS,
+                **over.settings,
+                "event.topic.durable.audited": self.audit_topic,
+            }
+            arguments = {"broker": over.url, "topic": self.topic, "settings": settings}
+        return Application.service(
+            "storefront",
+            sa.create_engine(url, poolclass=sa.NullPool),
+            metadata=shop.Base.metadata,
+            events=[shop.Changed, shop.Noted, shop.Audited],
+            roles=roles,
+            **arguments,
+        )
+
+    def run_storefront(self) -> None:
+        """Relay the second service's events until SIGTERM."""
+        run_until_stopped(self.new_storefront(roles=["relay"]), self.folder, roles="relay")
+
     def _application(self) -> Application[Any]:
         url = sa.make_url(self.database_url)
         backend = url.get_backend_name()
@@ -128,8 +165,7 @@ class Worker:
         else:
             over = broker(self.broker)
             settings |= over.settings
-            settings["event.topic.durable.audited"] = f"{self.topic}-audit"
-            arguments = {"broker": over.url, "topic": self.topic, "group": group_of(self.topic)}
+            arguments = {"broker": over.url, "topic": self.own_topic, "group": group_of(self.topic)}
         return self.new_application(
             engine,
             events=shop.EVENTS if self.release == "new" else [shop.Changed, shop.Invoiced],
@@ -158,6 +194,8 @@ class Worker:
         async def handle_async(given, session: AsyncSession) -> None:
             await session.run_sync(lambda inner: handle(given, inner))
 
+        if self.broker is not None and event_type is not shop.Invoiced:
+            options["topic"] = self.audit_topic if event_type is shop.Audited else self.topic
         declare = app.subscriber(name, event_type=event_type, retry=_RETRY, **options)
         declare(handle_async if self.is_async else handle)
 
@@ -220,6 +258,7 @@ class Worker:
             store._store_in_one_statement = lambda *_: None
             store.can_copy = False
         _wrap(Intake, "store", before=lambda *_: fire("before_store"), after=before_ack)
+        _wrap(OwnWork, "mark_sent", before=lambda *_: fire("after_confirmation"))
         _wrap(store, "claim", after=after_claim)
         _wrap(store, "release", before=lambda *_: fire("before_release"))
         if self.trap is not None and self.trap.signal == signal.SIGSTOP:

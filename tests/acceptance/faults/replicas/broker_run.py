@@ -1,7 +1,7 @@
 """A run with a broker: two workers handle the events of two writers.
 
-One writer belongs to the service. The other stands for a second service with its own database, so
-that messages keep arriving while the first database cannot commit.
+One writer belongs to the service. The other is a second service with its own database, whose events
+pass through the consumer, and keep arriving while the first database cannot commit.
 """
 
 import functools
@@ -25,7 +25,7 @@ class BrokerRun(Run):
         super().__init__(service.database_url, folder, events=_EVENTS, orders=orders)
         self.service = service
         self._partner = attrs.evolve(
-            service, database_url=f"sqlite:///{folder}/partner.db", is_async=False
+            service, database_url=f"sqlite:///{folder}/partner.db", is_async=False, is_partner=True
         )
         self._partner_engine = sa.create_engine(self._partner.database_url, poolclass=sa.NullPool)
 

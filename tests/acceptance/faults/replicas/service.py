@@ -74,6 +74,7 @@ class Service:
     broker_url: str
     topic: str
     is_async: bool
+    is_partner: bool = False  # a second service, which only publishes to the same topic
 
     def create_topics(self) -> None:
         self._application(is_async=False).create_topics()
@@ -104,16 +105,18 @@ class Service:
     def _application(self, *, is_async: bool) -> Application[Any]:
         url = sa.make_url(self.database_url)
         app = Application.service(
-            "shop",
+            "partner" if self.is_partner else "shop",
             create_async_engine(async_url(url)) if is_async else sa.create_engine(url),
             metadata=Base.metadata,
             events=[Changed],
             broker=self.broker_url,
             topic=self.topic,
-            group=f"{self.topic}-journal",
+            group=None if self.is_partner else f"{self.topic}-journal",
             roles="write",  # a worker passes its own when it starts
         )
-        app.subscriber("journal", batch_size=_BATCH_SIZE)(_append_async if is_async else _append)
+        if not self.is_partner:
+            subscribe = app.subscriber("journal", topic=self.topic, batch_size=_BATCH_SIZE)
+            subscribe(_append_async if is_async else _append)
         return app
 
 

@@ -92,7 +92,7 @@ def shop(broker="redis://127.0.0.1:63799", **options):
     app.saga(Checkout, topic={Overdue: None})
     app.recurring("nightly", "0 3 * * *", event=Closed)
     app.subscriber("book", event_type=Paid, topic=["bank", "cards"])(functools.partial(book))
-    app.subscriber(ODD_NAME, event_type=Rated)(lambda _: None)
+    app.subscriber(ODD_NAME, event_type=Rated, topic="shop")(lambda _: None)
     app.subscriber("announce", event_type=Placed)(
         BroadcastSubscriber(
             messenger=app.messenger,

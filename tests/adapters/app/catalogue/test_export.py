@@ -46,10 +46,10 @@ def test_asyncapi_lists_what_is_sent_and_received_on_each_channel(export):
     assert routes(export(shop()).json) == [
         ("bank", "Subscriber book handles bank.paid."),
         ("cards", "Subscriber book handles bank.paid."),
+        ("local", "Saga checkout starts with shop.placed."),
+        ("local", "Subscriber announce handles shop.placed."),
         ("public", "The application publishes shop.placed."),
-        ("shop", "Saga checkout starts with shop.placed."),
         ("shop", f"Subscriber {ODD_NAME} handles reviews.rated."),
-        ("shop", "Subscriber announce handles shop.placed."),
         ("shop", "The application may publish shop.placed."),
         ("shop", "The application publishes shop.closed."),
         ("timeouts", "Saga checkout handles shop.overdue."),

@@ -79,7 +79,7 @@ def new_app(shared):
             return app
 
         yield create
-    tables = ["outbox_message", "orders"]
+    tables = ["outbox_message", "outbox_destination", "orders"]
     tables += [table.name for table in durable_tables(Base.metadata)]
     execute(shared, *(f"DELETE FROM {table}" for table in tables))
 
@@ -95,8 +95,8 @@ def execute(engine, *statements):
             connection.execute(sa.text(statement))
 
 
-def with_subscriber(app):
-    @app.subscriber("packing")
+def with_subscriber(app, topic=None):
+    @app.subscriber("packing", topic=topic)
     def pack(event: Paid, session: orm.Session): ...
 
     return app
@@ -260,9 +260,15 @@ def allow_delivery_ids(admin, limited):
     execute(admin, f"GRANT USAGE ON SEQUENCE durable_delivery_id_seq TO {limited.url.username}")
 
 
+def grants_without_the_outbox():
+    records = [Base.metadata.tables[name] for name in ("outbox_destination", "outbox_format")]
+    grants = dict.fromkeys(durable_tables(Base.metadata), "ALL")
+    return grants | dict.fromkeys(records, "SELECT, INSERT")
+
+
 def check_grants(admin, new_app):
     tables = Base.metadata.tables
-    grants = dict.fromkeys(durable_tables(Base.metadata), "ALL")
+    grants = grants_without_the_outbox()
     grants[tables["outbox_message"]] = "SELECT, INSERT"
     grants[tables["durable_queue"]] = "SELECT"
     with role(admin, grants) as limited, admin.connect():
@@ -294,8 +300,22 @@ def test_missing_grants_are_found_and_their_fixes_work(shared, new_app):
 
 
 @on_postgresql
+def test_a_writer_that_may_not_store_deliveries_gets_a_note(shared, new_app):
+    tables = Base.metadata.tables
+    grants = grants_without_the_outbox() | {tables["outbox_message"]: "ALL"}
+    del grants[tables["durable_delivery"]]
+    with role(shared, grants) as limited:
+        app = new_app(limited.url)
+        of_writer = run(app, "grants", roles="write")
+        of_relay = run(app, "grants", roles="write,relay")
+
+    assert (of_writer.status, of_relay.status) == ("ok", "error")
+    assert "leaves its events to a relay" in of_writer.notes[0].problem
+
+
+@on_postgresql
 def test_a_consumer_needs_no_privilege_on_the_outbox(shared, new_app):
-    with role(shared, dict.fromkeys(durable_tables(Base.metadata), "ALL")) as limited:
+    with role(shared, grants_without_the_outbox()) as limited:
         allow_delivery_ids(shared, limited)
         results = with_subscriber(new_app(limited.url)).run_checks(roles="consume")
 
@@ -343,7 +363,7 @@ def test_a_serial_id_needs_its_sequence(shared, new_app):
         "CREATE SEQUENCE ids OWNED BY serial.id",
         "ALTER TABLE serial ALTER id SET DEFAULT nextval('ids')",
     )
-    with role(shared, dict.fromkeys([table, *durable_tables(Base.metadata)], "ALL")) as limited:
+    with role(shared, grants_without_the_outbox() | {table: "ALL"}) as limited:
         allow_delivery_ids(shared, limited)
         app = new_app(store=SqlAlchemyOutboxStore(limited, table))
         assert "GRANT USAGE ON SEQUENCE public.ids" in only(run(app, "grants"), "error")
@@ -525,7 +545,7 @@ def test_the_dead_letters_of_the_group_are_a_warning(new_app):
 @pytest.mark.service("rabbitmq")
 def test_dead_letters_on_rabbitmq_are_counted_without_a_delivery(new_app):
     name, url = f"checks-{secrets.token_hex(4)}", servers.rabbitmq_url()
-    app = with_subscriber(new_app(broker=url, topic=name, group=name))
+    app = with_subscriber(new_app(broker=url, topic=name, group=name), name)
     queue, server = f"{name}-dead-letter", sa.make_url(url)
     login = {"userid": server.username, "password": server.password}
     with amqp.Connection(f"{server.host}:{server.port}", confirm_publish=True, **login) as client:
@@ -552,7 +572,8 @@ def test_dead_letters_that_the_user_may_not_read_are_skipped(new_app):
         client.xadd(f"{name}-dead-letter", {"data": "{}"})
         client.execute_command("ACL", "SETUSER", name, *rules)
         try:
-            results = with_subscriber(new_app(broker=url, topic=name, group=name)).run_checks()
+            app = with_subscriber(new_app(broker=url, topic=name, group=name), name)
+            results = app.run_checks()
         finally:
             client.acl_deluser(name)
             client.delete(f"{name}-dead-letter")
@@ -574,6 +595,8 @@ def test_only_a_consumer_needs_the_topics_of_its_group(new_app):
 
     assert missing() == [name]
     with_subscriber(app)
+    assert missing() == [name]
+    app.subscriber("billing", event_type=Shipped, topic=name)(lambda _: None)
     assert missing(roles="write,relay") == [name]
     assert missing() == [name, f"{name}-dead-letter"]
 
@@ -638,7 +661,7 @@ def test_no_query_scans_the_sent_rows(new_app, shared):
         execute(app.engine, f"{sent} WHERE message_id <> 'a-1'")
         age(app)
 
-    send(range(100))  # the sample of receipts that shows the destination
+    send(range(100))  # the sample of receipts that shows an earlier format
     before = cost()
     send(range(100, 2100))
 

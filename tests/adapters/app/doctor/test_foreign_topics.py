@@ -54,8 +54,8 @@ def foreign(app):
         ({Paid: None}, {"settings": {"event.topic.subscriber.paid": "addressed"}}, set()),
         ({Mail: None, Paid: "jobs"}, {"settings": {"event.topic.shop.mail": "jobs"}}, set()),
         ({Paid: ["shop-dead-letter", "orders-dead-letter"]}, {}, {"orders-dead-letter"}),
-        ({Refunded: None}, {}, {"shop"}),
-        ({Refunded: None, Mail: None}, {}, set()),
+        ({Refunded: "shop"}, {}, {"shop"}),
+        ({Refunded: "shop", Paid: None}, {}, set()),
         ({Paid: None}, {"formats": {"shop": decode}}, set()),
         ({Paid: None}, {"formats": {"shop": JavaFormat({"P": Paid})}}, {"shop"}),
         (

@@ -72,10 +72,11 @@ def copy(members='"x":1', name="Sparse"):
 def application(tmp_path):
     def create(formats, **options):
         engine = sa.create_engine(f"sqlite:///{tmp_path}/shop.db", poolclass=sa.NullPool)
-        options = {"broker": f"rocketmq://{servers.rocketmq_name_server()}", "group": "g"} | options
+        broker = f"rocketmq://{servers.rocketmq_name_server()}"
+        options = {"broker": broker, "group": "g", "topic": "t"} | options
         metadata = sa.MetaData()
         app = Application.service(
-            "shop", engine, metadata=metadata, events=EVENTS, topic="t", formats=formats, **options
+            "shop", engine, metadata=metadata, events=EVENTS, formats=formats, **options
         )
         metadata.create_all(engine)
         return app
@@ -278,7 +279,7 @@ def test_an_event_cannot_be_sent_to_two_java_topics(application):
 
 
 def test_a_subscriber_of_events_for_java_is_warned_of_their_order(application, caplog):
-    app = application({"t": JAVA}, broker=None)
+    app = application({"t": JAVA}, broker=None, topic=None)
     app.subscriber("s", event_type=Paid)(lambda _: None)
     with app:
         assert "Java topic t, which can reorder them" in caplog.text

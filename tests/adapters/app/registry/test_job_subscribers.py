@@ -6,17 +6,18 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import sqlalchemy as sa
+from sqlalchemy import orm
 
-from pragmatic_ddd.errors import SubscriptionError
+from pragmatic_ddd.errors import ConfigurationError, SubscriptionError
 from pragmatic_ddd_app import Job, Router, enqueue
 from pragmatic_ddd_sqlalchemy.durable.group import Group
 from pragmatic_ddd_sqlalchemy.operations.subscriber_status import SERVED_WITHIN
 from tests.adapters.app.test_jobs import Write, commit, writing_router
-from tests.support import servers
 from tests.support.custom_broker import CustomBroker, custom_broker
 from tests.support.durable.service import (
     PATIENCE,
     TABLES,
+    Note,
     Step,
     an_app,
     change,
@@ -26,6 +27,7 @@ from tests.support.durable.service import (
     rows,
 )
 from tests.support.sqlalchemy.statements import statements_of
+from tests.support.waiting import eventually
 
 _SUBSCRIPTIONS = "SELECT subscriber, event_type, is_paused FROM durable_subscription ORDER BY 1, 2"
 
@@ -56,25 +58,27 @@ def test_a_recorded_job_without_a_subscriber_fails_the_commit(app, database):
     assert rows(database, "SELECT id FROM outbox_message") == []
 
 
-def test_a_job_that_the_broker_would_not_deliver_is_rejected(new_engine):
+def test_a_job_runs_here_although_its_subscriber_reads_another_topic(new_engine, database):
     router = Router()
-    router.subscriber("writer", event_type=Write, topic="other")(lambda _: None)
-    broker = servers.redis_url()  # nothing connects to it
-    app = an_app(new_engine(), routers=[router], broker=broker, topic="shop", roles=[])
 
-    with pytest.raises(SubscriptionError, match="is published to shop"):
+    @router.subscriber("writer", topic="other")
+    def write(job: Write, session: orm.Session) -> None:
+        session.add(Note(label=job.label))
+
+    with an_app(new_engine(), routers=[router], event_manager=custom_broker("shop")) as app:
         commit(app, Write(label="a"))
+        eventually(lambda: notes(database) == ["a"])
 
 
-def test_a_job_is_rejected_if_the_event_manager_has_no_group(new_engine):
+def test_a_job_runs_although_the_event_manager_has_no_group(new_engine, database):
     class WithoutGroup(CustomBroker):
         _consumer_group = None
 
     event_manager = custom_broker("shop", WithoutGroup)
-    app = an_app(new_engine(), routers=[writing_router()], event_manager=event_manager, roles=[])
 
-    with pytest.raises(SubscriptionError, match="needs the consumer group"):
+    with an_app(new_engine(), routers=[writing_router()], event_manager=event_manager) as app:
         commit(app, Write(label="a"))
+        eventually(lambda: notes(database) == ["a"])
 
 
 @on_every_database
@@ -187,27 +191,23 @@ def test_concurrent_first_jobs_all_commit(app, database, monkeypatch):
     assert rows(database, _SUBSCRIPTIONS) == [("writer", "durable.write", 0)]
 
 
-def test_a_recurring_job_without_a_subscriber_is_reported(app, caplog):
+def test_a_recurring_job_without_a_subscriber_fails_the_start_that_would_fire_it(new_engine):
+    app = an_app(new_engine(), events=[Forgotten])
+    app.recurring("nightly", "0 3 * * *", event=Forgotten)
+    problem = "recurring job durable.forgotten has no subscriber"
+
+    with pytest.raises(ConfigurationError, match=problem):
+        app.start()
+
+    assert problem in str(app.run_checks())
+    app.start(roles=[])
+    app.shutdown()
+
+
+def test_a_worker_with_other_routers_may_fire_a_recurring_job(new_engine, database):
+    settings = {"durable.served-elsewhere": "durable.forgotten"}
+    app = an_app(new_engine(), settings, events=[Forgotten], routers=[writing_router()])
     app.recurring("nightly", "0 3 * * *", event=Forgotten)
 
     with app:
-        assert "recurring job durable.forgotten has no subscriber" in caplog.text
-
-
-@pytest.mark.parametrize("policy", ["fail", "discard"])
-def test_discarding_unroutable_jobs_is_reported(new_engine, caplog, policy):
-    app = an_app(
-        new_engine(),
-        {"rabbitmq.unroutable": policy},
-        routers=[writing_router()],
-        broker=servers.rabbitmq_url(),  # nothing connects to it
-        topic="shop",
-        group="shop",
-        roles=[],
-    )
-
-    with app:
-        findings = str(app.run_checks(skip=["broker"]))
-
-    assert ("unroutable is discard" in caplog.text) == (policy == "discard")
-    assert ("unroutable is discard" in findings) == (policy == "discard")
+        assert rows(database, "SELECT name FROM durable_timer") == [("nightly",)]

@@ -35,7 +35,7 @@ def consuming(engine, broker, topic, group, settings=None):
     app = an_app(
         engine, broker=broker, topic=topic, group=group, roles="consume", settings=settings
     )
-    app.subscriber("record", event_type=Paid)(lambda _: None)
+    app.subscriber("record", event_type=Paid, topic=topic)(lambda _: None)
     return app
 
 

@@ -60,7 +60,7 @@ def test_a_broadcast_reaches_another_service_with_the_inherited_headers(engine, 
         group="other",
         roles="consume",
     )
-    other.subscriber("receive", event_type=PublicPaid)(received.put)
+    other.subscriber("receive", event_type=PublicPaid, topic=f"{topic}-public")(received.put)
     headers = {CORRELATION_ID: "c1", "tenant": "t1", "private": "x"}
     app = an_app(
         engine, broker=url, topic=topic, group="shop", headers=lambda: headers, propagate=["tenant"]

@@ -1,11 +1,11 @@
-"""``wait_until_idle`` waits for the events that return through the broker, and for no others."""
+"""``wait_until_idle`` waits for own events also with a broker, but only for those that are due."""
 
 import datetime as dt
 import threading
 
 import pytest
 
-from pragmatic_ddd.application.durable.intake import Intake
+from pragmatic_ddd_app.runtime.own_work import OwnWork
 from tests.adapters.app.shop import Order, Paid, an_app, database
 from tests.support import servers
 from tests.support.databases import EVERY_DATABASE
@@ -35,19 +35,17 @@ def pay_and_ship(app):
 
 
 @pytest.mark.parametrize("engine", EVERY_DATABASE, indirect=True)
-def test_an_event_on_the_broker_is_awaited(engine, monkeypatch):
-    may_arrive = threading.Event()
-    store = Intake.store
+def test_an_event_is_awaited_between_its_receipt_and_its_deliveries(engine, monkeypatch):
+    is_confirmed = threading.Event()
+    may_store = threading.Event()
+    mark_sent = OwnWork.mark_sent
 
-    def store_later(intake, events):
-        may_arrive.wait(_PATIENCE.total_seconds())
-        return store(intake, events)
+    def store_later(*arguments):
+        is_confirmed.set()
+        may_store.wait(_PATIENCE.total_seconds())
+        return mark_sent(*arguments)
 
-    def is_sent():
-        backlog = app.store.backlog()
-        return not (backlog.pending or backlog.processing)
-
-    monkeypatch.setattr(Intake, "store", store_later)
+    monkeypatch.setattr(OwnWork, "mark_sent", store_later)
     app = on_rocketmq(engine)
     packed = []
     app.subscriber("packing", event_type=Paid)(lambda event: packed.append(event.cents))
@@ -55,9 +53,9 @@ def test_an_event_on_the_broker_is_awaited(engine, monkeypatch):
 
     with app:
         pay_and_ship(app)
-        eventually(is_sent)
+        eventually(is_confirmed.is_set)
         was_idle = app.wait_until_idle(dt.timedelta(milliseconds=300))
-        may_arrive.set()
+        may_store.set()
 
         assert not was_idle
         assert app.wait_until_idle(_PATIENCE)
@@ -68,14 +66,14 @@ def test_an_event_on_the_broker_is_awaited(engine, monkeypatch):
     ("arguments", "options"),
     [
         ({"roles": ["write", "relay"]}, {}),
-        ({"settings": {"durable.receive": False}}, {}),
+        ({"settings": {"durable.receive": False}}, {"topic": unique("other")}),
         ({}, {"topic": unique("other")}),
         ({}, {"condition": lambda _: False}),
         ({}, {"delay": dt.timedelta(hours=1)}),
     ],
     ids=["not-consuming", "not-receiving", "other-topic", "condition", "delay"],
 )
-def test_an_event_that_is_not_handled_here_does_not_block(engine, arguments, options):
+def test_an_event_that_is_not_due_here_does_not_block(engine, arguments, options):
     app = on_rocketmq(engine, **arguments)
     app.subscriber("packing", event_type=Paid, **options)(lambda _: None)
     app.create_topics()

@@ -292,13 +292,19 @@ def test_an_early_event_that_has_become_a_dead_letter_fails_the_wait(new_engine,
 
 
 def test_an_unknown_event_fails_unless_a_broker_may_bring_it(app, new_engine):
-    never_started = an_app(new_engine(), broker="redis://127.0.0.1:63799", topic="t", group="shop")
-    for process in (app, never_started):
-        process.subscriber("notes")(add_note)
+    broker = {"broker": "redis://127.0.0.1:63799", "topic": "t", "group": "shop"}  # not contacted
+    publisher = an_app(new_engine(), **broker)
+    consumer = an_app(new_engine(), **broker)
+    app.subscriber("notes")(add_note)
+    publisher.subscriber("notes")(add_note)
+    consumer.subscriber("notes", topic="other")(add_note)
     event = Step(aggregate_id="a", label="a1")
+
     assert "uncommitted, rolled back" in failure_reason(app, event)
-    assert "another service" in timeout_reason(never_started, event)
-    never_started.shutdown()
+    assert "uncommitted, rolled back" in failure_reason(publisher, event)
+    assert "another service" in timeout_reason(consumer, event)
+    publisher.shutdown()
+    consumer.shutdown()
 
 
 @pytest.mark.parametrize(

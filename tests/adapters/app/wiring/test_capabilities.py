@@ -44,7 +44,7 @@ def app_with(engine, **members):
     app = an_app(
         engine, event_manager=lambda serializer: Proxy(CustomBroker(serializer, Topics()), members)
     )
-    app.subscriber("packing", event_type=Paid)(lambda _: None)
+    app.subscriber("packing", event_type=Paid, topic="payments")(lambda _: None)
     return app
 
 

@@ -215,7 +215,9 @@ def test_the_cdc_variables_of_other_software_are_not_an_error(engine, closed_por
     monkeypatch.setenv("CDC_DATABASE_PORT", "tcp://db:5432")  # from a Kubernetes service
 
     def findings(**arguments):
-        results = on_kafka(engine, closed_port, **arguments).run_checks(skip=["broker"])
+        app = on_kafka(engine, closed_port, **arguments)
+        results = app.run_checks(skip=["broker"])
+        app.store.close()
         return [
             finding for result in results for finding in result.findings if finding.check == "cdc"
         ]

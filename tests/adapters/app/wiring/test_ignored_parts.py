@@ -131,7 +131,6 @@ def test_the_check_calls_no_factory(engine, caplog, scope):
         ("ROCKETMQ_NAME_SERVER", {"roles": []}, []),
         ("ROCKETMQ_NAME_SERVER", {"event_manager": InMemoryEventManager}, []),
         ("ROCKETMQ_NAME_SERVER", {"event_manager": InMemoryEventManager, "topic": "shop"}, []),
-        ("ROCKETMQ_NAME_SERVER", {"topic": "shop"}, ["topic-without-broker"]),
     ],
 )
 def test_broker_settings_need_a_broker(

@@ -134,6 +134,7 @@ def test_an_application_archives_the_outbox(driver, tmp_path):
             settings={"outbox.retention": "1min"},
         )
         metadata.create_all(direct)
+        app.migrate()  # or the start would take the sent row for data of an earlier format
         send_long_ago(OutboxDatabase(direct, app.store.table), [a_message("old")])
 
         def is_done():

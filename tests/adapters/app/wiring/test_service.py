@@ -11,6 +11,8 @@ from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from pragmatic_ddd.application.diagnosis import Severity
+from pragmatic_ddd.application.outbox.destination import gate
+from pragmatic_ddd.application.outbox.destination.identity import Destination
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_app import Application, DomainEvent, Job, Router, enqueue
 from pragmatic_ddd_app.catalogue.model import catalogue_of
@@ -18,6 +20,7 @@ from pragmatic_ddd_app.moves import ApplicationMoves
 from pragmatic_ddd_pytest import OutboxTester
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_table
 from pragmatic_ddd_sqlalchemy.connections.engine import accept_unprepared_sqlite
+from pragmatic_ddd_sqlalchemy.operations.moving.destination import senders_following
 from tests.support.durable.service import (
     EVERY_DATABASE,
     HOUR,
@@ -150,7 +153,7 @@ def test_an_async_service_stores_work_under_its_name(database, caplog):
             assert await asyncio.to_thread(app.wait_until_idle, PATIENCE)
 
     asyncio.run(serve("shop"))
-    with pytest.raises(ConfigurationError, match="--from-group shop"):
+    with pytest.raises(ConfigurationError, match=r"group='shop'.*move-outbox"):
         asyncio.run(serve("renamed"))
 
     assert (notes(database), groups(database)) == (["shop"], {"shop"})
@@ -159,15 +162,20 @@ def test_an_async_service_stores_work_under_its_name(database, caplog):
 
 @on_every_database
 @pytest.mark.usefixtures("old_backlog")
-def test_it_neither_starts_nor_enqueues_until_the_old_work_is_moved(new_service, database, caplog):
+def test_it_neither_starts_nor_enqueues_until_the_old_work_is_moved(
+    new_service, database, caplog, monkeypatch
+):
     app = new_service()
-    with pytest.raises(ConfigurationError, match="subscribers move --from-group outbox_message"):
+    with pytest.raises(ConfigurationError, match=r"group='outbox_message'.*move-outbox"):
         app.start()
     with pytest.raises(ConfigurationError, match="group='outbox_message'"):
         commit(app, "too early")
     assert groups(database) == {"outbox_message"}
 
-    ApplicationMoves(app).from_group("outbox_message").run()
+    monkeypatch.setattr(gate, "CHECK_SECONDS", 0.0)
+    move = ApplicationMoves(app).from_group("outbox_message")
+    with senders_following(move):
+        move.run()
     caplog.clear()
     run(app, "new")
 
@@ -219,14 +227,17 @@ def test_a_group_that_is_served_elsewhere_is_accepted(new_service):
 
 
 @pytest.mark.service("redis")
-def test_adding_a_broker_needs_no_move(new_service, database, caplog):
+def test_adding_a_broker_moves_the_outbox_and_keeps_the_backlog(new_service, database, caplog):
     leave_backlog(new_service(), database)
     caplog.clear()
     options = {"broker": redis_url(), "topic": f"service-{uuid.uuid4().hex}"}
+    app = new_service(**options)
 
-    with pytest.raises(ConfigurationError, match="--from-group shop"):
-        new_service(**options, group="sales").start()
-    run(new_service(**options), "new")
+    with pytest.raises(ConfigurationError, match="move-outbox"):
+        app.start()
+    record = app.store.internals.destination
+    record.replace(record.read_destination(), Destination(f"redis:{options['topic']}", "shop"))
+    run(app, "new")
 
     assert notes(database) == ["old", "new"]
     assert warnings_in(caplog) == []

@@ -11,7 +11,7 @@ from pragmatic_ddd import IEventManager
 from pragmatic_ddd.application.outbox.sending.ordered import is_pipelined, publishes_runs
 from pragmatic_ddd.errors import ConfigurationError, EventPublishError
 from pragmatic_ddd_app import Application, Router
-from pragmatic_ddd_local import CountingMetrics, InMemoryEventManager
+from pragmatic_ddd_local import CountingMetrics
 from pragmatic_ddd_opentelemetry import Tracing
 from pragmatic_ddd_redis import RedisStreamsEventManager
 from tests.support.custom_broker import CustomBroker, custom_broker, topics_with
@@ -178,20 +178,18 @@ def test_a_wrapped_manager_may_have_a_format_for_a_topic_that_the_service_does_n
         assert list(app.event_manager.formats) == ["unused"]
 
 
-@pytest.mark.parametrize(
-    ("forwarded", "missing"),
-    [((), "store_with and intake_group"), (("store_with",), "intake_group")],
-)
-def test_the_error_names_the_members_that_a_wrapper_lacks(service, forwarded, missing):
+def test_a_wrapper_that_cannot_store_is_refused_only_if_it_must_consume(service):
     def create(serializer):
         inner = custom_broker("orders")(serializer)
-        names = [*IEventManager.__abstractmethods__, *forwarded]
+        names = [*IEventManager.__abstractmethods__, "consume_from"]
         return type("Explicit", (), {name: getattr(inner, name) for name in names})()
 
-    with pytest.raises(ConfigurationError, match=f"Explicit .* lacks {missing} of IStoresMessages"):
-        service(create)
+    def app_with(**options):
+        router = Router()
+        router.subscriber("desk", event_type=Step, **options)(lambda event: None)
+        return service(create, routers=[router])
 
-
-def test_a_wrapped_in_memory_manager_is_rejected(service):
-    with pytest.raises(ConfigurationError, match=r"SigningWrapper does not support.*outbox_tester"):
-        service(lambda serializer: SigningWrapper(InMemoryEventManager(serializer)))
+    with pytest.raises(ConfigurationError, match=r"Explicit .*\(missing store_with\).*topic="):
+        app_with(topic="orders").start()
+    with app_with() as app:
+        assert app.health().is_live

@@ -71,7 +71,8 @@ def an_application(group, name, /, **options):
 
 def _worker(group):
     worker = an_application(group, "warehouse", group=group.name)
-    worker.subscriber("journal", event_type=OrderPaid)(lambda event: group.record("any", event))
+    subscribe = worker.subscriber("journal", event_type=OrderPaid, topic=group.topic)
+    subscribe(lambda event: group.record("any", event))
     return worker
 
 

@@ -5,6 +5,7 @@ import uuid
 
 import attrs
 import pytest
+import sqlalchemy as sa
 
 from pragmatic_ddd import DomainEvent
 from pragmatic_ddd.application.events.formats import checked_formats, decode_foreign
@@ -241,15 +242,15 @@ def test_a_redriven_dead_letter_is_not_withheld(new_store, engine, headers, expe
 
 
 @on_every_database
-def test_resend_delivers_an_event_that_went_elsewhere_late_and_once(app, new_engine):
+def test_an_own_event_with_a_brokers_receipt_counts_as_resent(app, new_engine, caplog):
     handled = []
     app.subscriber("index", event_type=Step)(lambda event: handled.append(event.label))
     with app:
         change_parcel(app, 1, "first")
     writer = an_app(new_engine(), roles=[])
     with writer.session() as session, session.begin():
-        session.get(Parcel, 1).collect_event(Step(aggregate_id=1, label="lost"))
-    sent = {"status": "SENT", "sent_at": app.operations.database_time(), "receipt": "1-0 on typo"}
+        session.get(Parcel, 1).collect_event(Step(aggregate_id=1, label="overtaken"))
+    sent = {"status": "SENT", "sent_at": app.operations.database_time(), "receipt": "1-0 on shop"}
     change(app.engine, app.store.table, app.store.table.c.status == "PENDING", **sent)
 
     with app:
@@ -258,7 +259,8 @@ def test_resend_delivers_an_event_that_went_elsewhere_late_and_once(app, new_eng
             app.operations.resend(since=dt.datetime.now(dt.UTC) - HOUR)
             idle(app)
 
-    assert handled == ["first", "last", "lost"]
+    assert handled == ["first", "last"]
+    assert "withheld from subscriber 'index'" in caplog.text
 
 
 def test_the_events_of_a_recreated_aggregate_are_not_withheld(app, database):
@@ -315,15 +317,22 @@ def test_a_generated_aggregate_id_does_not_make_a_duplicate_a_new_event(store, d
 
 
 @pytest.mark.service("redis")
-def test_with_a_broker_a_resent_event_that_never_arrived_is_handled(new_engine, database):
+def test_another_services_resent_event_that_never_arrived_is_handled(
+    new_engine, database, tmp_path
+):
     name = f"resent-{uuid.uuid4().hex}"
-    app = an_app(new_engine(), broker=servers.redis_url(), topic=name, group=name)
+    options = {"broker": servers.redis_url(), "topic": name}
+    engine = sa.create_engine(f"sqlite:///{tmp_path}/sender.db", poolclass=sa.NullPool)
+    sender = an_app(engine, group=f"{name}-sender", **options)
+    Parcel.metadata.create_all(engine)
+    receiver = an_app(new_engine(), group=name, **options)
     handled = []
-    app.subscriber("index", event_type=Step)(lambda event: handled.append(event.label))
-    with app:
-        change_parcel(app, 1, "lost")
-        change_parcel(app, 1, "later")
+    subscribe = receiver.subscriber("index", event_type=Step, topic=name)
+    subscribe(lambda event: handled.append(event.label))
+    with receiver, sender:
+        change_parcel(sender, 1, "lost")
+        change_parcel(sender, 1, "later")
         eventually(lambda: states(database) == [("DONE", 0)] * 2)
         execute(database, "DELETE FROM durable_delivery WHERE aggregate_version = 1")
-        app.operations.resend(since=dt.datetime.now(dt.UTC) - HOUR)
+        sender.operations.resend(since=dt.datetime.now(dt.UTC) - HOUR)
         eventually(lambda: handled == ["lost", "later", "lost"])

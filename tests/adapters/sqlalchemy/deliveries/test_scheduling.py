@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import datetime as dt
+import itertools
 import threading
 
 import pytest
@@ -186,7 +187,8 @@ def test_a_hanging_handler_is_reported_and_keeps_no_other_aggregate(database, ne
         an_app(new_engine(), {"consumer.slow-handler-threshold": "500ms"}),
         threading.Event(),
     )
-    app.subscriber("ship", event_type=Step)(lambda event: event.label == "a1" or resume.wait(60))
+    calls = itertools.count()  # any of the aggregates can come first
+    app.subscriber("ship", event_type=Step)(lambda _: next(calls) == 0 or resume.wait(60))
     claimed = "SELECT count(claim_token), count(*) FROM durable_queue"
     with app, contextlib.ExitStack() as stack:
         stack.callback(resume.set)

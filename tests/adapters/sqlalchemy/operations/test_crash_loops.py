@@ -280,10 +280,12 @@ def test_a_rate_limit_excuses_everything_but_repeated_crashes(shop, rate_limits,
 
 def test_status_compares_the_schedules_whatever_the_roles(new_engine, cli, monkeypatch):
     old = an_app(new_engine(), events=[Export])
+    old.subscriber("exports", event_type=Export)(lambda _: None)
     old.cron("export", "0 3 * * *", Export)
     with old:
         pass
-    web = an_app(new_engine(), roles=[])
+    web = an_app(new_engine(), events=[Export], roles=[])
+    web.subscriber("exports", event_type=Export)(lambda _: None)
     monkeypatch.setitem(sys.modules, "web", types.SimpleNamespace(app=web))
 
     (mismatch,) = cli("status --json --app web:app").json["mismatches"]

@@ -4,6 +4,7 @@ import contextlib
 
 import sqlalchemy as sa
 
+from pragmatic_ddd.ports.outbox_claim import STORED_RECEIPT
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, delivered, failed
 from pragmatic_ddd_app.status_problems import find_problems
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_archive_table
@@ -29,6 +30,10 @@ def sent(minutes, **columns):
     return waiting(minutes, status="SENT", sent_at=minutes) | columns
 
 
+def stored_job(minutes):
+    return sent(minutes, receipt=STORED_RECEIPT, aggregate_type="mail", event_type="mail")
+
+
 def in_outage(minutes, **columns):
     return waiting(minutes, failures=3, claimed_at=0, due_at=-1, last_error="down") | columns
 
@@ -44,6 +49,9 @@ CASES = {
     "a long outage during a drain": ([sent(6), in_outage(60)], FAILING),
     "a retry in flight": ([in_outage(6, status="PROCESSING")], FAILING),
     "a skip is not a success": ([in_outage(6), sent(1, status="SKIPPED")], FAILING),
+    "local jobs run during an outage": ([in_outage(6), stored_job(1), stored_job(0)], FAILING),
+    "jobs after an outage": ([in_outage(60, claimed_at=20), sent(10), stored_job(0)], []),
+    "a poison message among jobs": ([rejected(60), stored_job(0)], []),
     "a backoff after the outage": ([in_outage(60, claimed_at=20), sent(10)], []),
     "everything is rejected": ([sent(60), rejected(6), rejected(2)], FAILING),
     "a poison message in a quiet service": ([rejected(60), sent(30)], []),
@@ -54,7 +62,7 @@ CASES = {
     "an old backlog that drains": ([sent(60), waiting(3 * DAY)], []),
     "not due": ([waiting(2 * DAY, due_at=-60)], []),
     "resent": ([waiting(2 * DAY, receipt="orders/1")], []),
-    "unconfirmed": ([sent(2 * DAY, sent_at=UNCONFIRMED_AT)], []),
+    "unconfirmed for a moment": ([sent(4, sent_at=UNCONFIRMED_AT)], []),
     "unconfirmed is not a success": ([sent(1, sent_at=UNCONFIRMED_AT), waiting(2 * DAY)], IDLE),
     "behind a dead letter": (
         [rejected(2 * DAY, status="FAILED", due_at=2 * DAY), waiting(2 * DAY, aggregate_id="0")],
@@ -115,6 +123,13 @@ def test_only_an_outbox_that_is_stuck_fails_the_check(shop):
         assert problems_of(shop.app.operations) == expected, name
 
 
+@on_postgresql
+def test_an_event_that_stays_unconfirmed_fails_the_check(shop):
+    replace_rows(shop, [sent(6, sent_at=UNCONFIRMED_AT)])
+
+    assert problems_of(shop.app.operations) == [("unconfirmed-events", True)]
+
+
 def test_a_waiting_worker_shortens_the_limit_unless_a_relay_makes_progress(shop):
     outbox = shop.app.store
     store_unsent(shop, "other", "step")
@@ -164,4 +179,4 @@ def test_status_shows_the_destination(app, database, cli):
     assert cli(command).json["destination"] is None
 
     with app:
-        assert cli(command).json["destination"] == "group:shop"
+        assert cli(command).json["destination"] == "no-broker"

@@ -100,6 +100,8 @@ def _outbox_costs(database, meter):
     with database.engine.connect() as connection:
         rows = connection.execute(outbox.select().order_by(outbox.c.id.desc()).limit(_BATCH)).all()
         for name, sql in attrs.asdict(statements, recurse=False).items():
+            if name == "lock_due_jobs":  # its batch holds names, and the manual lists its scan
+                continue
             if ":batch" in sql.text or ":aggregates" in sql.text:
                 batch = as_json(_batch_for(name, rows))
                 parameters = _PARAMETERS | {"batch": batch, "aggregates": batch}

@@ -3,14 +3,12 @@
 import contextlib
 import datetime as dt
 import threading
-import uuid
 
 import pytest
 
 from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.errors import WaitTimeoutError
 from pragmatic_ddd_app.runtime import waiting
-from pragmatic_ddd_app.runtime.process import Runtime
 from pragmatic_ddd_app.runtime.read_model_loop import ReadModelLoop
 from pragmatic_ddd_cli import rebuild
 from pragmatic_ddd_sqlalchemy.read_models import states
@@ -27,7 +25,6 @@ from tests.adapters.sqlalchemy.read_models.journal import (
     run,
     store_live,
 )
-from tests.support import servers
 from tests.support.durable.service import HOUR, PATIENCE, Step, an_app, change, rows
 from tests.support.waiting import eventually
 
@@ -87,25 +84,6 @@ def test_metrics_show_no_pause_or_old_backlog(database, new_engine, app):
     assert reported["journal"].oldest_pending_age < HOUR
 
 
-@pytest.mark.service("redis")
-def test_load_waits_for_the_brokers_consumer(new_engine, monkeypatch):
-    def is_receiving(_runtime):
-        if threading.current_thread().name.endswith("read-model-loader"):
-            phases.append(app.read_models.status("journal").phase)
-        return len(phases) > 1
-
-    phases = []
-    monkeypatch.setattr(Runtime, "_is_receiving", is_receiving)
-    name = f"loading-{uuid.uuid4().hex}"
-    broker = {"broker": servers.redis_url(), "topic": name, "group": name}
-    app = an_app(new_engine(), metadata=Base.metadata, archive=True, **broker)
-    app.read_model("journal", tables=[Note])(add_note)
-
-    run(app)
-
-    assert phases[:2] == ["LOADING", "LOADING"]
-
-
 def test_worker_renews_the_lease_while_it_loads(app, transactions, monkeypatch):
     store_live(app)
     renewed = threading.Event()
@@ -116,7 +94,6 @@ def test_worker_renews_the_lease_while_it_loads(app, transactions, monkeypatch):
         engine=app.store.engine,
         transactions=transactions,
         lease=dt.timedelta(milliseconds=30),
-        is_receiving=lambda: True,
         wake=lambda _: None,
     )
 

@@ -110,8 +110,6 @@ SCANS = {
         "subscribers move",
     ],
     "The check of a read model's history": ["doctor"],
-    "The first purge that meets kept rows": ["purge"],
-    "The start of a worker after an hour or more": ["run"],
     "The check for a lost position": ["run"],
     "A claim of outbox rows": BLOCKED_OUTBOX_ROWS,
 }
@@ -134,6 +132,7 @@ NOT_MEASURED = {
         "cdc release",
         "cdc remove",
     ],
+    "they run once, while the service is stopped": ["migrate", "move-outbox"],
     "they use no database": ["events export", "events lock", "events check"],
     "their work is measured without the command": ["run", "console"],
 }

@@ -88,7 +88,7 @@ def _counted_database(server, folder):
         metadata = sa.MetaData()
         outbox = outbox_table(metadata)
         orders = order_table(metadata, "shop")
-        outbox.create(engine)
+        metadata.create_all(engine, [outbox, metadata.tables["outbox_destination"]])
         if server == "postgresql":
             with engine.begin() as connection:  # autovacuum's reads would be counted
                 connection.exec_driver_sql(

@@ -292,10 +292,11 @@ def test_the_documented_grants_suffice(engine):
     if engine.name != "postgresql":
         pytest.skip("the test user of MariaDB may not grant privileges")
     upsert, everything = "SELECT, INSERT, UPDATE", "SELECT, INSERT, UPDATE, DELETE"
+    destinations = db.outbox_destination_table(Base.metadata)
     writes = {Order.__table__: upsert, OUTBOX: "SELECT, INSERT", PLACES: upsert, SEGMENTS: upsert}
     with (
         role(engine, writes) as writer,
-        role(engine, {OUTBOX: "SELECT, UPDATE, DELETE"}) as sender,
+        role(engine, {OUTBOX: "SELECT, UPDATE, DELETE", destinations: "SELECT, INSERT"}) as sender,
         role(engine, {INBOX: everything, WATERMARKS: everything}) as consumer,
     ):
         db.validate_schema(writer, OUTBOX)

@@ -84,7 +84,14 @@ def test_a_cdc_round_confirms_rows_only_on_the_server_whose_log_it_read(outbox):
         api = mock.Mock(settings=mock.Mock(read_back=False))
         rounds = Rounds(store, api, reader=mock.Mock(), metrics=mock.Mock())
         return sum(
-            rounds.run(log=log, state=state, sent=2, is_past_snapshot=False, routes=Routes({}, {}))
+            rounds.run(
+                log=log,
+                state=state,
+                sent=2,
+                is_past_snapshot=False,
+                routes=Routes({}, {}),
+                own_work=None,
+            )
             for _ in range(2)
         )
 

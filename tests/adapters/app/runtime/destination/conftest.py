@@ -1,18 +1,25 @@
+import datetime as dt
+import sys
+import types
+
 import pytest
 import redis
 
-from pragmatic_ddd.application.outbox.destination import rule
+from pragmatic_ddd.application.outbox.destination import gate
+from pragmatic_ddd_sqlalchemy.operations.moving import move
 from tests.adapters.app.runtime.destination.deployment import Deployment
+from tests.adapters.cli.test_commands import cli
 from tests.support import servers
 from tests.support.databases import start_in_wal_mode
+
+__all__ = ["cli"]
 
 
 @pytest.fixture
 def deployment(request, database, new_engine, monkeypatch):
-    monkeypatch.setattr(rule, "CHECK_SECONDS", 0.05)
-    monkeypatch.setattr(rule, "HANDOVER_SECONDS", 0.1)
-    if database.dialect.name == "sqlite":
-        start_in_wal_mode(database)
+    monkeypatch.setattr(gate, "CHECK_SECONDS", 0.05)
+    monkeypatch.setattr(move, "SERVED_WITHIN", dt.timedelta(0))
+    start_in_wal_mode(database)
     deployment = Deployment(database, new_engine)
     with deployment.running:
         yield deployment
@@ -20,3 +27,12 @@ def deployment(request, database, new_engine, monkeypatch):
         with redis.Redis.from_url(servers.redis_url()) as client:
             for key in client.scan_iter(f"*{deployment.suffix}*", count=10_000):
                 client.delete(key)
+
+
+@pytest.fixture
+def call(cli, monkeypatch):
+    def call_with_app(words, app, **options):
+        monkeypatch.setitem(sys.modules, "deployed", types.SimpleNamespace(app=app))
+        return cli(words, "--app", "deployed:app", **options)
+
+    return call_with_app

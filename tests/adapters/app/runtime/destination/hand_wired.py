@@ -28,7 +28,7 @@ class HandWiredProgram:
         encoding = EventEncoding(serializer=serializer)
         self.outbox = SqlAlchemyOutbox(store=self.store, encoding=encoding, eager=eager)
         self.outbox.attach(self.engine)
-        self.gate = relay._gate
+        self.relay = relay
         self._events = events
         self._senders = []
         if has_relay:
@@ -38,13 +38,8 @@ class HandWiredProgram:
         self._started = contextlib.ExitStack()
 
     def __enter__(self):
-        """Start, or raise ``ConfigurationError`` if the outbox sends elsewhere."""
         with contextlib.ExitStack() as stack:
             stack.callback(self.store.close)
-            # A relay would decide in its own thread, and only log a refusal.
-            if self.gate is not None:
-                stack.enter_context(self.gate.holding(self))
-                self.gate.check()
             self._events.start()
             stack.callback(self._events.shutdown)
             for sender in self._senders:

@@ -217,7 +217,7 @@ def test_a_resent_event_is_withheld_after_a_later_one(engine, database):
         store.register([SHIP])
         store.store(second)
 
-        store.store(first)
+        store.store([attrs.evolve(first[0], is_from_outbox=True)])
 
         assert drain(store) == "a2"
 

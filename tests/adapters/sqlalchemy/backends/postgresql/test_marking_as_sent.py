@@ -1,4 +1,4 @@
-"""Without a broker, PostgreSQL stores an event's deliveries and marks it as sent in one commit."""
+"""PostgreSQL stores an event's deliveries and marks it as sent in one commit."""
 
 import asyncio
 import contextlib
@@ -21,6 +21,7 @@ from pragmatic_ddd_local import CountingMetrics
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_archive_table, outbox_table
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
+from tests.support.databases import drop_own_tables
 from tests.support.durable.service import (
     HOUR,
     PATIENCE,
@@ -85,7 +86,7 @@ def claimed_events(outbox, labels, **fields):
     stored = outbox.store([event.message for event in received])
     claims = outbox.claim([row.id for row in stored], lease=HOUR)
     return [
-        attrs.evolve(event, outbox_claim=OutboxClaim(claimed))
+        attrs.evolve(event, is_from_outbox=True, outbox_claim=OutboxClaim(claimed))
         for event, claimed in zip(received, claims, strict=True)
     ]
 
@@ -133,25 +134,44 @@ def test_a_stale_owner_does_not_mark_the_row(store, outbox, database, takeover):
     assert not lost.outbox_claim.is_marked
 
 
-def test_a_row_is_not_marked_if_the_statement_stores_nothing(store, outbox, database):
+def test_a_row_is_not_marked_if_the_statement_stores_nothing(store, outbox, engine, database):
     """The transaction that follows could fail, and a marked row would then be a lost event."""
+    received = claimed_events(outbox, "a1")
+    change(database, TABLES.subscriptions, delay_ms=1)
+    statuses_before_each_statement = []
+
+    @sa.event.listens_for(engine, "before_cursor_execute")
+    def note_statuses(*_):
+        statuses_before_each_statement.extend(outbox_statuses(database))
+
+    store.store(received)
+
+    assert set(statuses_before_each_statement) == {"PROCESSING"}
+
+
+def test_the_transaction_marks_the_row_if_the_statement_stores_nothing(store, outbox, database):
     received = claimed_events(outbox, "a1")
     change(database, TABLES.subscriptions, delay_ms=1)
 
     store.store(received)
 
-    assert len(states(database)) == 1
-    assert outbox_statuses(database) == ["PROCESSING"]
-    assert not received[0].outbox_claim.is_marked
+    assert rows(database, MARKED_WITH_DELIVERY) == [("SENT", STORED_RECEIPT, True)]
+    assert received[0].outbox_claim.is_marked
 
 
-def test_a_duplicate_is_left_to_the_transaction_that_waits_for_standbys(store, outbox, database):
+def test_a_duplicate_is_left_to_the_transaction_that_waits_for_standbys(
+    store, outbox, engine, database
+):
     store.store(events("a1"))
+    duplicate = claimed_events(outbox, "a1")
 
-    store.store(claimed_events(outbox, "a1"))
+    with statements_of(engine) as statements:
+        store.store(duplicate)
 
     assert len(states(database)) == 1
-    assert outbox_statuses(database) == ["PROCESSING"]
+    assert outbox_statuses(database) == ["SENT"]
+    assert "UPDATE outbox_message" in statements[-1]
+    assert not is_marking(statements[-1])
 
 
 def test_a_late_version_is_still_reported(store, outbox, caplog):
@@ -344,7 +364,7 @@ def own_store(new_engine, database):
     archive = outbox_archive_table(metadata, "own_outbox_archive")
     metadata.create_all(database)
     yield SqlAlchemyOutboxStore(new_engine(), table, archive=archive)
-    metadata.drop_all(database)
+    drop_own_tables(metadata, database)
 
 
 def test_rows_are_marked_on_the_engine_of_a_custom_store_and_can_be_archived(

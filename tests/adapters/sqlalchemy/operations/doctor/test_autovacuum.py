@@ -10,7 +10,8 @@ from pragmatic_ddd_sqlalchemy import outbox_table
 from pragmatic_ddd_sqlalchemy.backends.postgresql import autovacuum
 from tests.adapters.sqlalchemy.operations.shop import Shop
 from tests.services.disposable import disposable
-from tests.support.durable.service import Base, Step, an_app, on_postgresql, rows
+from tests.support.databases import drop_own_tables
+from tests.support.durable.service import Step, an_app, on_postgresql, rows
 from tests.support.durable.store_steps import claim
 from tests.support.script import ROOT
 from tests.support.waiting import eventually
@@ -94,7 +95,7 @@ def outbox(database, small_is_large):
     outbox_table(metadata, "Outbox")
     metadata.create_all(database)
     yield '"Outbox"'
-    metadata.drop_all(database)
+    drop_own_tables(metadata, database)
 
 
 @on_postgresql
@@ -147,8 +148,7 @@ def large(tmp_path, small_is_large):
     with disposable("postgresql-cdc", tmp_path / "postgresql") as server:
         url = sa.make_url(server.url).set(drivername="postgresql+psycopg")
         engine = sa.create_engine(url, poolclass=sa.NullPool)
-        an_app(engine)  # defines the tables
-        Base.metadata.create_all(engine)
+        an_app(engine).migrate()  # creates the tables, whose rows must not look like earlier data
         execute(
             engine,
             "ALTER SYSTEM SET fsync = off",

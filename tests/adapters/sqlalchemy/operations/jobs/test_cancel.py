@@ -28,7 +28,7 @@ from pragmatic_ddd_sqlalchemy.operations import (
 )
 from pragmatic_ddd_sqlalchemy.operations.jobs import cancel as cancel_module
 from pragmatic_ddd_sqlalchemy.operations.jobs.cancel import JobCancellation
-from pragmatic_ddd_sqlalchemy.tables import UNCONFIRMED_AT
+from pragmatic_ddd_sqlalchemy.tables import CDC_RECEIPT, UNCONFIRMED_AT
 from pragmatic_ddd_sqlalchemy.timers.firing import TimerFiring
 from tests.adapters.sqlalchemy.operations.moving.test_moves import slow_on_servers
 from tests.support.databases import user_with
@@ -359,19 +359,28 @@ def test_a_cancellation_releases_no_job_that_it_has_yet_to_cancel(service, monke
 
 
 @on_every_database
-def test_jobs_in_the_broker_are_reported_unless_they_arrive(service):
-    arriving, lost, by_connector = service.enqueue(Newsletter(), Newsletter(), Newsletter())
+def test_a_filter_follows_unconfirmed_jobs_and_leaves_sent_commands(service):
+    arriving, sent, by_connector = service.enqueue(Newsletter(), Newsletter(), Newsletter())
     claimed = service.claim()
     service.send_to_broker(claimed)
     outbox = service.app.store.table
-    is_unconfirmed = outbox.c.message_id == by_connector
+    is_unconfirmed = outbox.c.message_id != sent
     change(service.engine, outbox, is_unconfirmed, sent_at=UNCONFIRMED_AT, receipt=None)
 
     consume = after_first_batch(lambda: service.consume(claimed[:1]))
     report = service.app.jobs.cancel(NEWSLETTERS, **WHY, on_progress=consume)
 
     assert report.cancelled == (arriving,)
-    assert report.left == {lost: "in_broker", by_connector: "connector"}
+    assert report.left == {by_connector: "connector"}
+    assert service.app.jobs.cancel([sent], **WHY).left == {sent: "in_broker"}
+
+
+def test_a_confirmed_local_job_without_deliveries_has_finished(service):
+    [job_id] = service.enqueue(Newsletter())
+    service.send_to_broker(service.claim())
+    change(service.engine, service.app.store.table, receipt=CDC_RECEIPT)
+
+    assert service.app.jobs.cancel([job_id], **WHY).ignored == {job_id: "finished"}
 
 
 @on_postgresql
@@ -552,7 +561,7 @@ def test_the_command_counts_asks_and_reports(service, cli):
     [sent] = service.enqueue(Newsletter())
     service.send_to_broker(service.claim())
     [unsent] = service.enqueue(Newsletter())
-    command = "cancel --type cancel.newsletter --reason mistake"
+    command = f"cancel {sent} {unsent} --reason mistake"
 
     dry_run = cli(command, "--dry-run", "--database", service.url)
     declined = cli(command, "--database", service.url, typed="n\n")
@@ -562,7 +571,7 @@ def test_the_command_counts_asks_and_reports(service, cli):
     assert (dry_run.code, dry_run.out) == (0, "would cancel 2 jobs\n")
     assert "selected: 2 cancel.newsletter\nCancel 2 jobs? [y/N]" in declined.err
     assert done.code == 1
-    assert f"error: not cancelled: {sent}: sent to the broker" in done.err
+    assert f"error: not cancelled: {sent}: already sent to another service" in done.err
     result = json.loads(done.out)
     assert (result["matched"], result["changed"], result["left"]) == (2, 1, {sent: "in_broker"})
 

@@ -136,4 +136,4 @@ def test_what_is_not_a_finished_job_is_refused(receipts, database):
     with database.begin() as connection:
         connection.execute(TABLES.deliveries.delete())
         assert len(connection.execute(outbox.select()).all()) == 5
-    assert "may still be in a broker" in refusal(done)
+    assert "has no result here" in refusal(done)

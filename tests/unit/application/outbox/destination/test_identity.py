@@ -1,31 +1,50 @@
-"""A sender's destination carries what the rule needs to allow a move."""
+"""The names of destinations are a stored format."""
+
+import pytest
 
 from pragmatic_ddd.application.outbox import OutboxRelayConfig
 from pragmatic_ddd.application.outbox.destination.identity import destination_of
-from pragmatic_ddd.application.outbox.destination.rule import decide
-from pragmatic_ddd.application.outbox.destination.state import DestinationRecord, OutboxState
-from pragmatic_ddd.testing.faults import ScriptedPublisher
+from pragmatic_ddd_local import InMemoryEventManager
+from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
+from tests.support.custom_broker import CustomBroker, topics_with
 
-WITH_ROWS_FOR_THE_SHOP = OutboxState(
-    now=100,
-    record=DestinationRecord(
-        present="group:shop", since=1, admitted_at={"group:shop": 1}, has_sent=True
-    ),
-    has_older_rows=True,
+SERIALIZER = OrjsonEventSerializer(EventTypeRegistry())
+
+
+class Nats(CustomBroker):
+    config_prefix = "nats"
+
+
+class Grpc(CustomBroker):
+    config_prefix = "rocketmq-grpc"
+
+
+class Forwarding:
+    def __init__(self, inner):
+        self._inner = inner
+
+    def __getattr__(self, name):
+        return getattr(self._inner, name)
+
+
+class OwnResolver:
+    def resolve(self, event_type, *, subscriber=None):
+        return event_type
+
+
+@pytest.mark.parametrize(
+    ("create", "name"),
+    [
+        (lambda: InMemoryEventManager(SERIALIZER), "no-broker"),
+        (lambda: Nats(SERIALIZER, topics_with("orders", paid="payments")), "nats:orders"),
+        (lambda: Forwarding(Nats(SERIALIZER, topics_with("orders"))), "nats:orders"),
+        (lambda: Nats(SERIALIZER, OwnResolver()), "nats"),
+        (lambda: Grpc(SERIALIZER, topics_with("orders")), "rocketmq:orders"),
+        (object, "custom"),
+    ],
 )
+def test_the_name_of_an_event_manager(create, name):
+    named = OutboxRelayConfig(destination="production")
 
-
-def is_admitted(local_group=None, **settings):
-    config = OutboxRelayConfig(destination="new", **settings)
-    own = destination_of(ScriptedPublisher(), config, local_group)
-    return decide(own, WITH_ROWS_FOR_THE_SHOP) is None
-
-
-def test_the_setting_for_the_previous_destination_confirms_a_move():
-    assert not is_admitted()
-    assert is_admitted(previous_destination="group:shop")
-
-
-def test_a_renamed_destination_inherits_the_rows_of_its_own_group():
-    assert not is_admitted(local_group="billing")
-    assert is_admitted(local_group="shop")
+    assert destination_of(create(), OutboxRelayConfig()).name == name
+    assert destination_of(create(), named).name == f"{name}@production"

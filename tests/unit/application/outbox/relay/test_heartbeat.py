@@ -286,7 +286,9 @@ def test_a_send_is_not_a_stall_while_it_waits_for_the_deliveries(clock):
 
 
 def a_store_with_a_database():
-    internals = SimpleNamespace(claim_single=len, has_sendable=len, latest_topics=len)
+    internals = SimpleNamespace(
+        claim_single=len, claim_jobs=len, has_sendable=len, latest_topics=len
+    )
     internals.database = object()
     return SimpleNamespace(internals=internals)
 

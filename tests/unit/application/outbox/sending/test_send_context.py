@@ -21,6 +21,9 @@ class Internals:
     def claim_single(self, _stored, **_options):
         return None
 
+    def claim_jobs(self, _names, **_options):
+        return []
+
     def has_sendable(self, _ids):
         return False
 

@@ -1,0 +1,279 @@
+"""``app.migrate()`` on the tables of a release, and what a start says before and after it."""
+
+import datetime as dt
+import io
+import json
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+
+import pytest
+import sqlalchemy as sa
+from alembic.autogenerate import compare_metadata, produce_migrations
+from alembic.migration import MigrationContext
+from alembic.operations import Operations
+from sqlalchemy.ext.asyncio import create_async_engine
+
+from pragmatic_ddd.errors import ConfigurationError, OutboxSchemaError
+from pragmatic_ddd_app import Application
+from pragmatic_ddd_app.migration import heartbeats, steps
+from pragmatic_ddd_cli.commands import execute
+from pragmatic_ddd_sqlalchemy import define_tables, validate_schema
+from pragmatic_ddd_sqlalchemy.migrations import upgrade_to_format_10
+from pragmatic_ddd_sqlalchemy.table_catalog import all_tables
+from tests.compat.application import billing_service
+from tests.compat.database import restored
+from tests.compat.sample import Billed, released
+from tests.compat.workflow import Base, Workflow
+from tests.support.databases import EVERY_DATABASE
+
+_FORMAT_9 = "1.0.0rc2"
+
+
+@contextmanager
+def stopped_service(database="sqlite", release=_FORMAT_9):
+    snapshot = released(release, database)
+    with restored(database, snapshot["ddl"], snapshot["workflow_rows"]) as url:
+        yield url
+
+
+def run_sql(url, statement, **values: object):
+    with sa.create_engine(url, poolclass=sa.NullPool).begin() as connection:
+        result = connection.execute(sa.text(statement), values)
+        return result.all() if result.returns_rows else None
+
+
+@contextmanager
+def alembic_on(url, **options: object):
+    with sa.create_engine(url, poolclass=sa.NullPool).begin() as connection:
+        context = MigrationContext.configure(connection, opts=options)
+        with Operations.context(context) as operations:
+            yield context, operations
+
+
+def library_differences(url, metadata):
+    def is_ours(name, kind, _parents):
+        return kind != "table" or name.startswith(("outbox_", "durable_"))
+
+    with alembic_on(url, include_name=is_ours, compare_server_default=True) as (context, _):
+        return compare_metadata(context, metadata)
+
+
+def service_tables():
+    metadata = sa.MetaData()
+    define_tables(metadata)
+    return metadata
+
+
+def assert_names_the_command(app):
+    with pytest.raises(OutboxSchemaError, match="pragmatic-ddd migrate"):
+        app.start()
+    assert any("pragmatic-ddd migrate" in finding.fix for finding in app.diagnose())
+
+
+def test_the_start_and_doctor_name_the_command_until_it_has_run():
+    with stopped_service() as url:
+        app = Workflow(url).app
+        assert_names_the_command(app)
+        Base.metadata.create_all(app.engine)
+        assert_names_the_command(app)
+
+        app.migrate()
+
+        assert run_sql(url, "SELECT * FROM outbox_format") == [("outbox_message", 10)]
+        assert run_sql(url, "SELECT * FROM outbox_destination") == [
+            ("outbox_message", "no-broker", "outbox_message")
+        ]
+        assert not any("migrate" in finding.fix for finding in app.diagnose())
+        with app:
+            assert app.is_running
+
+
+@pytest.mark.parametrize("database", EVERY_DATABASE)
+def test_alembic_changes_the_tables_but_does_not_replace_the_command(database):
+    with stopped_service(database) as url:
+        assert library_differences(url, service_tables())
+        for _ in range(2):
+            with alembic_on(url):
+                upgrade_to_format_10()
+        assert library_differences(url, service_tables()) == []
+
+        app = Workflow(url).app
+        assert_names_the_command(app)
+        app.migrate()
+        with app:
+            assert app.is_running
+
+
+def test_status_and_doctor_name_both_steps_before_and_after_alembic(monkeypatch, capsys):
+    def assert_status_names_them():
+        assert execute(["status", "--app", f"{__name__}:APP"]) == 1
+        error = capsys.readouterr().err
+        assert "pragmatic-ddd migrate" in error
+        assert "upgrade_to_format_10()" in error
+
+    with stopped_service() as url:
+        app = Workflow(url).app
+        monkeypatch.setitem(globals(), "APP", app)
+        assert "upgrade_to_format_10()" in app.diagnose()[0].fix
+        assert_status_names_them()
+
+        with alembic_on(url):
+            upgrade_to_format_10()
+        assert_status_names_them()
+
+
+def test_alembic_creates_the_tables_that_the_first_format_lacks():
+    with restored("sqlite", released("0.1.0", "sqlite")["ddl"], {}) as url:
+        with alembic_on(url):
+            upgrade_to_format_10()
+
+        assert library_differences(url, service_tables()) == []
+
+
+@pytest.mark.parametrize("database", EVERY_DATABASE)
+def test_the_offline_sql_upgrades_the_last_format(database):
+    output = io.StringIO()
+    options = {"as_sql": True, "output_buffer": output}
+    dialect = database.replace("mariadb", "mysql")
+    with Operations.context(MigrationContext.configure(dialect_name=dialect, opts=options)):
+        upgrade_to_format_10()
+
+    with stopped_service(database) as url:
+        for statement in output.getvalue().split(";")[:-1]:
+            run_sql(url, statement)
+
+        assert library_differences(url, service_tables()) == []
+
+
+def test_an_autogenerated_revision_does_not_replace_the_command():
+    with stopped_service() as url:
+        with alembic_on(url) as (context, operations):
+            for change in produce_migrations(context, service_tables()).upgrade_ops.ops:
+                if change.table_name.startswith(("outbox_", "durable_")):
+                    for operation in getattr(change, "ops", [change]):
+                        operations.invoke(operation)
+
+        assert library_differences(url, service_tables()) == []
+        assert_format_9_is_rejected(url)
+        assert_names_the_command(Workflow(url).app)
+
+
+def test_autogenerate_keeps_earlier_tables_that_the_metadata_lacks():
+    with stopped_service() as url:
+        assert library_differences(url, sa.MetaData()) == []
+
+
+def assert_format_9_is_rejected(url):
+    """Its applications validate this table in every role; see test_migration_sql.py for its SQL."""
+    timers = all_tables(None, is_first=True)["durable_timer"]
+    with pytest.raises(OutboxSchemaError, match="missing index durable_timer_message"):
+        validate_schema(sa.create_engine(url, poolclass=sa.NullPool), timers)
+
+
+@pytest.mark.parametrize("database", EVERY_DATABASE)
+def test_two_runs_at_once_migrate_and_lock_out_the_earlier_format(database):
+    with stopped_service(database) as url:
+        apps = [Workflow(url).app for _ in range(2)]
+
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(Application.migrate, apps))
+
+        assert library_differences(url, service_tables()) == []
+        assert run_sql(url, "SELECT * FROM outbox_format") == [("outbox_message", 10)]
+        assert_format_9_is_rejected(url)
+
+
+def test_the_senders_of_the_earlier_format_find_their_destination_retired():
+    with stopped_service() as url:
+        Workflow(url).app.migrate()
+
+        [(payload,)] = run_sql(url, "SELECT payload FROM durable_timer WHERE name = outbox")
+        assert json.loads(payload)["retired"] == "group:outbox_message"
+
+
+def test_other_settings_than_those_of_the_outbox_are_rejected():
+    with stopped_service() as url:
+        settings = {"outbox.destination": "staging"}
+        other = billing_service(url, sa.MetaData(), events=[Billed], settings=settings)
+
+        tables = run_sql(url, "SELECT sql FROM sqlite_master")
+
+        with pytest.raises(ConfigurationError, match=r"would send to .* copy .* --skip-broker"):
+            other.migrate()
+
+        assert run_sql(url, "SELECT sql FROM sqlite_master") == tables
+        assert_names_the_command(Workflow(url).app)
+
+
+def test_an_async_engine_migrates():
+    with stopped_service() as url:
+        engine = create_async_engine(url.replace("sqlite:", "sqlite+aiosqlite:"))
+        app = Application.service("billing", engine, metadata=sa.MetaData(), group="outbox_message")
+
+        app.migrate()
+
+        assert run_sql(url, "SELECT * FROM outbox_format") == [("outbox_message", 10)]
+
+
+def beat(url):
+    now = dt.datetime.now(dt.UTC).strftime("%Y-%m-%d %H:%M:%S.%f")
+    run_sql(url, "UPDATE durable_subscription SET served_at = :now", now=now)
+
+
+def renew_lease(url):
+    payload = json.dumps({"present": "group:outbox_message", "leases": {"a": time.time() + 30}})
+    run_sql(url, "UPDATE durable_timer SET payload = :text WHERE name = outbox", text=payload)
+
+
+def send(url):
+    run_sql(
+        url,
+        "INSERT INTO outbox_message (message_id, aggregate_type, aggregate_id, event_index, "
+        "event_type, event_version, payload, headers, status, attempts, failures, due_at, "
+        "created_at, sent_at) VALUES (:now, 'a', '1', 0, 'e', 1, '{}', '{}', 'SENT', 0, 0, :now, "
+        ":now, :now)",
+        now=dt.datetime.now(dt.UTC).strftime("%Y-%m-%d %H:%M:%S.%f"),
+    )
+
+
+@pytest.mark.parametrize("advance", [beat, renew_lease, send])
+def test_it_refuses_while_the_service_runs_and_waits_after_it_has_stopped(advance, monkeypatch):
+    with stopped_service() as url:
+        app = Workflow(url).app
+        advance(url)
+        tables = run_sql(url, "SELECT sql FROM sqlite_master")
+
+        def read_then_advance(*arguments):
+            found = transaction(*arguments)
+            advance(url)
+            return found
+
+        transaction = steps.Migration._transaction
+        with monkeypatch.context() as patch:
+            patch.setattr(steps, "_POLL_SECONDS", 0.01)
+            patch.setattr(steps.Migration, "_transaction", read_then_advance)
+            with pytest.raises(ConfigurationError, match="still running"):
+                app.migrate()
+        assert run_sql(url, "SELECT sql FROM sqlite_master") == tables
+
+        monkeypatch.setattr(heartbeats, "QUIET_PERIOD", dt.timedelta(seconds=0.4))
+        started = time.monotonic()
+        advance(url)
+        app.migrate()
+        assert time.monotonic() - started >= 0.39
+
+
+def test_it_waits_neither_for_another_service_nor_on_a_migrated_database(monkeypatch):
+    monkeypatch.setattr(heartbeats, "QUIET_PERIOD", dt.timedelta(days=1))
+    with stopped_service() as url:
+        run_sql(url, "UPDATE durable_subscription SET consumer_group = 'other'")
+        beat(url)
+        app = Workflow(url).app
+        app.migrate()
+
+        run_sql(url, "UPDATE durable_subscription SET consumer_group = 'outbox_message'")
+        with app:
+            app.migrate()
+
+            assert run_sql(url, "SELECT * FROM outbox_format") == [("outbox_message", 10)]
