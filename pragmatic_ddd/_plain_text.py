@@ -7,6 +7,9 @@ import re
 # result depends on the Python version.
 _FORBIDDEN = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
 
+# Any valid id or key fits, so that an operator can copy it from an error.
+_MAX_QUOTED_LENGTH = 300
+
 
 def is_plain_text(text: str) -> bool:
     """Return whether a text has no forbidden character."""
@@ -25,3 +28,13 @@ def escape_controls(text: str) -> str:
     A valid id stays as it is, so that an operator can copy it.
     """
     return text if text.isprintable() else _FORBIDDEN.sub(lambda found: repr(found[0])[1:-1], text)
+
+
+def shortened(text: str) -> str:
+    """Return the beginning of a text that is too long for an error message or a log line."""
+    return text if len(text) <= _MAX_QUOTED_LENGTH else f"{text[:_MAX_QUOTED_LENGTH]}…"
+
+
+def short_repr(value: object) -> str:
+    """Return the ``repr`` of an id or other data, shortened. For a setting, use ``safe_repr``."""
+    return shortened(repr(value))
