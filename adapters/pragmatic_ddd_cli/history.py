@@ -8,6 +8,7 @@ from typing import Annotated
 import attrs
 import typer
 
+from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.errors import InfrastructureError
 from pragmatic_ddd_cli import known_names, options, views
 from pragmatic_ddd_cli.targets import Target, opened
@@ -183,9 +184,9 @@ def _rows_of(event: TimelineEvent, *, has_groups: bool) -> Iterator[list[object]
 
 def _not_found(target: Target, aggregate_type: str, aggregate_id: str) -> CommandError:
     problem = (
-        f"no event or timer has the aggregate type {aggregate_type!r} and the id {aggregate_id!r}: "
-        "both must match exactly, as `pragmatic-ddd list` shows them (for another service's "
-        "events, with --subscriber NAME), or the rows have been purged"
+        f"no event or timer has the aggregate type {short_repr(aggregate_type)} and the id "
+        f"{short_repr(aggregate_id)}: both must match exactly, as `pragmatic-ddd list` shows them "
+        "(for another service's events, with --subscriber NAME), or the rows have been purged"
     )
     names = known_names.aggregate_types(target)
     if aggregate_type not in names and (listed := ", ".join(sorted(names - {""}))):

@@ -10,6 +10,7 @@ from typing import Any
 
 import sqlalchemy as sa
 
+from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.errors import InfrastructureError
 from pragmatic_ddd.ports import OutboxStatus
 from pragmatic_ddd_app import ConsumerDeadLetters
@@ -74,7 +75,7 @@ def _mention(where: MessageFilter | TimerFilter, names_in: Callable[[str], set[s
             names = names_in(column) - {""}
             if names and given not in names:
                 listed = ", ".join(sorted(names))
-                print_remark(f"nothing matches {option} {given!r}; known names: {listed}")
+                print_remark(f"nothing matches {option} {short_repr(given)}; known names: {listed}")
 
 
 def _of_messages(

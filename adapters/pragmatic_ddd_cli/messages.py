@@ -8,6 +8,7 @@ from typing import Annotated
 import attrs
 import typer
 
+from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports import OutboxStatus
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
@@ -263,7 +264,9 @@ def _checked_fields(
         if after is not None:
             parse_cursor(after)
     except ValueError:
-        problem = f"--after: expected the value that the previous search printed, got {after!r}"
+        problem = (
+            f"--after: expected the value that the previous search printed, got {short_repr(after)}"
+        )
         raise CommandError(problem, USAGE_ERROR) from None
     try:
         return parse_fields(texts)

@@ -16,6 +16,7 @@ from typing import Annotated
 
 import typer
 
+from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.application.configuration.setting_types import duration, may_mean_months
 from pragmatic_ddd.application.inputs.arguments import check_non_blank
 from pragmatic_ddd_cli.targets import APP_VARIABLE, DATABASE_VARIABLE
@@ -83,7 +84,9 @@ def _checked_cursor(value: str | None) -> str | None:
     try:
         position_of(value)
     except ValueError:
-        problem = f"--after: expected the value that the previous page printed, got {value!r}"
+        problem = (
+            f"--after: expected the value that the previous page printed, got {short_repr(value)}"
+        )
         raise CommandError(problem, USAGE_ERROR) from None
     return value
 
@@ -122,7 +125,7 @@ def parse_age(option: str, text: str, *, deletes: bool = False) -> dt.timedelta:
     try:
         age = duration(text)
     except ValueError as error:
-        raise CommandError(f"{option}: {error}, got {text!r}", USAGE_ERROR) from None
+        raise CommandError(f"{option}: {error}, got {short_repr(text)}", USAGE_ERROR) from None
     check_unit(option, text, deletes=deletes)
     return age
 
@@ -145,7 +148,7 @@ def parse_time(
     except (ValueError, OverflowError):
         raise CommandError(
             f"{option}: expected a time such as 2026-03-14T15:09:00Z, or an age such as 30min, 2h "
-            f"or 7d, got {text!r}",
+            f"or 7d, got {short_repr(text)}",
             USAGE_ERROR,
         ) from None
 

@@ -4,6 +4,7 @@ from typing import Annotated
 
 import typer
 
+from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.ports.timers import SagaStatus
 from pragmatic_ddd_cli import options, views
 from pragmatic_ddd_cli.targets import opened
@@ -82,7 +83,7 @@ def show(
             hint = _name_hint(sagas, name) or (
                 ": it has not started, or completed more than durable.saga-retention ago"
             )
-            raise CommandError(f"saga {name} has no instance {key!r}{hint}")
+            raise CommandError(f"saga {name} has no instance {short_repr(key)}{hint}")
     if as_json:
         print_json(views.instance_json(detail))
     else:

@@ -13,6 +13,7 @@ import attrs
 from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
+from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.ports import ConsumerDeadLetter, OutboxEntry, OutboxStatus
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd_app import Application
@@ -212,7 +213,9 @@ class DeadLetterPages:
         letter_id = visit.query("id")
         letter = side.queue().find(letter_id) if letter_id else None
         if letter is None:
-            problem = f"The queue has no dead letter {letter_id!r}. It may have been resolved."
+            problem = (
+                f"The queue has no dead letter {short_repr(letter_id)}. It may have been resolved."
+            )
             raise HTTPException(HTTPStatus.NOT_FOUND, problem)
         return visit.render("letter", letter=letter)
 
@@ -276,7 +279,9 @@ class DeadLetterPages:
 
     def _action(self, action: str) -> str:
         if action not in self.side.actions:
-            raise bad_request(f"action must be {' or '.join(self.side.actions)}, got {action!r}")
+            raise bad_request(
+                f"action must be {' or '.join(self.side.actions)}, got {short_repr(action)}"
+            )
         return action
 
 

@@ -8,6 +8,7 @@ import attrs
 from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
+from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.domain.identifiers import uuid7_text
 from pragmatic_ddd.errors import EventDeserializationError, OutboxStoreError, SubscriptionError
 from pragmatic_ddd_console.dead_letters import MAX_REASON_LENGTH, audit
@@ -62,7 +63,7 @@ class JobActions:
 
         def enqueue() -> None:
             with audit(visit, "run again", "job") as log:
-                log(f"requested for {message_id!r}")
+                log(f"requested for {short_repr(message_id)}")
                 try:
                     self.jobs.run_again(message_id, by=visit.actor, new_id=new_id)
                 except (SubscriptionError, EventDeserializationError) as error:
@@ -92,7 +93,9 @@ class JobActions:
         def cancel() -> Response:
             job = self._cancellable(message_id)
             with audit(visit, "cancel", "job") as log:  # a cancelled timer leaves no other record
-                log(f"requested for {message_id!r}: {job.event_type!r}, reason {reason!r}")
+                log(
+                    f"requested for {short_repr(message_id)}: {job.event_type!r}, reason {reason!r}"
+                )
                 report = self.jobs.cancel(
                     [message_id], by=visit.actor, reason=reason, timeout=_CANCEL_TIMEOUT
                 )
@@ -125,7 +128,9 @@ class JobActions:
     def _find(self, message_id: str) -> JobView:
         job = self.jobs.find(message_id)
         if job is None:
-            problem = f"No job has the id {message_id!r}. It may have been cancelled or purged."
+            problem = (
+                f"No job has the id {short_repr(message_id)}. It may have been cancelled or purged."
+            )
             raise HTTPException(HTTPStatus.NOT_FOUND, problem)
         return job
 

@@ -9,6 +9,7 @@ import attrs
 from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
+from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_console.rendering import Routes, Visit, checking_input
 from pragmatic_ddd_console.subscriber_pages import SubscriberPages
@@ -142,8 +143,8 @@ class JobPages:
         job = self.jobs.find(message_id)
         if job is None:
             problem = (
-                f"No job or event has the id {message_id!r}. It may have been purged, or cancelled "
-                f"while it was scheduled. Note that {SCHEDULED_ID_HINT}."
+                f"No job or event has the id {short_repr(message_id)}. It may have been purged, or "
+                f"cancelled while it was scheduled. Note that {SCHEDULED_ID_HINT}."
             )
             raise HTTPException(HTTPStatus.NOT_FOUND, problem)
         detail = self._outbox_rows(job)

@@ -14,6 +14,7 @@ from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 
+from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.domain.events import is_default_job_key
 from pragmatic_ddd_app import display
 from pragmatic_ddd_console import security, text
@@ -143,14 +144,18 @@ class Visit:
         """Return an optional parameter that must be one of ``choices``."""
         value = self.query(name)
         if value and value not in choices:
-            raise bad_request(f"{name} must be one of {', '.join(choices)}, got {value!r}")
+            raise bad_request(
+                f"{name} must be one of {', '.join(choices)}, got {short_repr(value)}"
+            )
         return value or None
 
     def number(self, name: str) -> int | None:
         """Return an optional parameter that must be a whole number."""
         value = self.query(name)
         if value and not (value.isascii() and value.isdigit() and len(value) < len(str(2**63))):
-            raise bad_request(f"{name} must be a whole number of up to 18 digits, got {value!r}")
+            raise bad_request(
+                f"{name} must be a whole number of up to 18 digits, got {short_repr(value)}"
+            )
         return int(value) if value else None
 
     def message_filter(self) -> MessageFilter:
@@ -207,5 +212,5 @@ class Visit:
         try:
             return parse_instant(value, is_end=name == "until")
         except (ValueError, OverflowError):
-            problem = f"{name} must be a time such as 2026-03-14T15:09, got {value!r}"
+            problem = f"{name} must be a time such as 2026-03-14T15:09, got {short_repr(value)}"
             raise bad_request(problem) from None

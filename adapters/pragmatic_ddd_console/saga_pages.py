@@ -9,6 +9,7 @@ import attrs
 from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
+from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.ports.timers import SagaStatus
 from pragmatic_ddd_console.rendering import Routes, Visit, checking_input
 from pragmatic_ddd_console.workers import Workers
@@ -63,7 +64,10 @@ class SagaPages:
     def _instance(self, visit: Visit) -> Response:
         name, key = visit.query("type"), visit.query("key")
         if self.operations is None or (detail := self.operations.find(name, key)) is None:
-            problem = f"Saga {name!r} has no instance {key!r}. It may have been purged."
+            problem = (
+                f"Saga {short_repr(name)} has no instance {short_repr(key)}. It may have been "
+                "purged."
+            )
             raise HTTPException(HTTPStatus.NOT_FOUND, problem)
         state = json.dumps(detail.state, ensure_ascii=False).encode(errors="backslashreplace")
         return visit.render("saga", detail=detail, state=state, now=self.now())

@@ -7,6 +7,7 @@ import attrs
 from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
+from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd_console.dead_letters import DeadLetterPages, SubscriberSide, audit
@@ -51,7 +52,9 @@ class SubscriberPages:
         """Return the operations on one subscriber, or raise ``HTTPException``."""
         # A service's console must not reach the other groups in a shared database.
         if self.operations is None or self.operations.group not in (None, group):
-            raise HTTPException(HTTPStatus.NOT_FOUND, f"This console has no group {group!r}.")
+            raise HTTPException(
+                HTTPStatus.NOT_FOUND, f"This console has no group {short_repr(group)}."
+            )
         try:
             return attrs.evolve(self.operations, group=group).named(name)
         except SubscriptionError as error:
@@ -81,7 +84,9 @@ class SubscriberPages:
     def _message(self, visit: Visit) -> Response:
         subscriber, message_id = self._named(visit), visit.query("id")
         if (detail := subscriber.message(message_id)) is None:
-            problem = f"This subscriber has no message {message_id!r}. It may have been purged."
+            problem = (
+                f"This subscriber has no message {short_repr(message_id)}. It may have been purged."
+            )
             raise HTTPException(HTTPStatus.NOT_FOUND, problem)
         return visit.render(
             "delivery", entry=detail.entry, timeline=detail.timeline, waits_for=detail.waits_for
@@ -95,7 +100,7 @@ class SubscriberPages:
     async def _pause_or_resume(self, visit: Visit) -> Response:
         action = visit.form.get("action", "")
         if action not in ("pause", "resume"):
-            raise bad_request(f"action must be pause or resume, got {action!r}")
+            raise bad_request(f"action must be pause or resume, got {short_repr(action)}")
 
         def change() -> None:
             subscriber = self._named(visit)

@@ -8,6 +8,7 @@ import attrs
 from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
+from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.ports.timers import TimerKind
 from pragmatic_ddd_console.dead_letters import audit
 from pragmatic_ddd_console.rendering import Routes, Visit, bad_request, checking_input
@@ -75,7 +76,8 @@ class TimerPages:
             with audit(visit, action, "timer") as log:  # a cancelled timer leaves no other record
                 owner = f"{timer.aggregate_type!r} {timer.aggregate_id!r}"
                 log(
-                    f"requested for {timer_id!r}: {timer.event_type!r} as {timer.name!r} of {owner}"
+                    f"requested for {short_repr(timer_id)}: {timer.event_type!r} as {timer.name!r} "
+                    f"of {owner}"
                 )
                 changed = (timers.fire if action == "fire" else timers.cancel)([timer_id])
                 log(f"changed {changed} of 1 timers")
@@ -87,12 +89,14 @@ class TimerPages:
     def _find(self, visit: Visit) -> TimerDetail:
         timer_id = visit.query("id")
         if self.operations is None or (detail := self.operations.find(timer_id)) is None:
-            problem = f"There is no timer {timer_id!r}. It may have fired, or been cancelled."
+            problem = (
+                f"There is no timer {short_repr(timer_id)}. It may have fired, or been cancelled."
+            )
             raise HTTPException(HTTPStatus.NOT_FOUND, problem)
         return detail
 
 
 def _action(action: str) -> str:
     if action not in ("fire", "cancel"):
-        raise bad_request(f"action must be fire or cancel, got {action!r}")
+        raise bad_request(f"action must be fire or cancel, got {short_repr(action)}")
     return action

@@ -14,6 +14,7 @@ from typing import Final, Self, cast
 import attrs
 from confluent_kafka import Message
 
+from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.application.events import (
     EVERYBODY,
     Addressee,
@@ -157,7 +158,7 @@ def outgoing(
         )
     except UnicodeEncodeError as error:
         raise RejectedMessageError(
-            f"{error.object!r} contains a lone surrogate and cannot be encoded as UTF-8"
+            f"{short_repr(error.object)} contains a lone surrogate and cannot be encoded as UTF-8"
         ) from error
 
 

@@ -3,6 +3,8 @@
 import re
 from typing import Final
 
+from pragmatic_ddd._plain_text import short_repr
+
 MAX_TOPIC_LENGTH: Final = 249
 
 _TOPIC = re.compile(r"[a-zA-Z0-9._-]+")
@@ -19,11 +21,11 @@ def checked_topic(topic: str) -> str:
     """
     if len(topic) > MAX_TOPIC_LENGTH or not _TOPIC.fullmatch(topic) or topic in {".", ".."}:
         raise ValueError(
-            f"topic {topic!r}: must be 1 to {MAX_TOPIC_LENGTH} letters, digits, '.', '_' or '-', "
-            f"and not '.' or '..'"
+            f"topic {short_repr(topic)}: must be 1 to {MAX_TOPIC_LENGTH} letters, digits, '.', '_' "
+            "or '-', and not '.' or '..'"
         )
     if topic in _INTERNAL:
-        raise ValueError(f"topic {topic!r} is reserved by Kafka")
+        raise ValueError(f"topic {short_repr(topic)} is reserved by Kafka")
     return topic
 
 

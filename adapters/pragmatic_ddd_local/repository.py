@@ -5,6 +5,7 @@ from typing import Any, Generic, TypeVar
 
 import attrs
 
+from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.application.inputs.arguments import check_class, check_type, of_type
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.domain.entity import id_of, lookup_key
@@ -126,7 +127,7 @@ class InMemoryRepository(Generic[AggregateT]):
         return staged.writes if isinstance(staged, _StagedAggregates) else {}
 
     def _describe(self, aggregate: AggregateT) -> str:
-        return f"{self.aggregate_type.__name__} {id_of(aggregate)!r}"
+        return f"{self.aggregate_type.__name__} {short_repr(id_of(aggregate))}"
 
 
 @attrs.define(eq=False)

@@ -9,6 +9,7 @@ import attrs
 import orjson
 
 from pragmatic_ddd._misuse import MisuseLog
+from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.application.event_origin import with_origin
 from pragmatic_ddd.application.events.formats import (
     Decoded,
@@ -118,7 +119,7 @@ class _JavaEvents(TopicFormat):
     def _check_event_id(self, cls: type[DomainEvent], metadata: Json) -> None:
         name = self._metadata["event_id"]
         if is_null_id(metadata.get(name)):
-            problem = f"expected a unique id, got {metadata[name]!r}"
+            problem = f"expected a unique id, got {short_repr(metadata[name])}"
             raise EventDeserializationError(cls.event_type, name, problem)
 
     def _read(

@@ -9,6 +9,7 @@ from typing import Final
 
 import attrs
 
+from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.application.events import (
     Addressee,
     ReceivedEvent,
@@ -94,6 +95,8 @@ def fields_of(message: OutboxMessage, addressee: Addressee, *, source: str) -> l
         try:
             fields += (_FIELDS[name], value.encode())
         except UnicodeEncodeError as error:
-            raise RejectedMessageError(f"{name}: {value!r} contains a lone surrogate") from error
+            raise RejectedMessageError(
+                f"{name}: {short_repr(value)} contains a lone surrogate"
+            ) from error
     fields += (DATA, body)
     return fields

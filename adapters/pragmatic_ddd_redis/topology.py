@@ -9,6 +9,8 @@ import re
 import zlib
 from typing import Final
 
+from pragmatic_ddd._plain_text import short_repr
+
 KEY_PREFIX: Final = "pragmatic-ddd:"
 """The prefix of every key except topic and dead-letter streams."""
 
@@ -25,11 +27,13 @@ def checked_topic(topic: str) -> str:
     """
     is_plain = topic.isascii() and topic.isprintable() and " " not in topic
     if not is_plain or not 0 < len(topic) <= _MAX_TOPIC_LENGTH:
-        raise ValueError(f"{topic!r}: {_RULE}")
+        raise ValueError(f"{short_repr(topic)}: {_RULE}")
     if topic.startswith(KEY_PREFIX):
-        raise ValueError(f"{topic!r}: the prefix {KEY_PREFIX} is reserved for this adapter")
+        raise ValueError(
+            f"{short_repr(topic)}: the prefix {KEY_PREFIX} is reserved for this adapter"
+        )
     if _LIKE_A_PARTITION.fullmatch(topic):
-        raise ValueError(f"{topic!r}: the suffix ':<digits>' is reserved for partitions")
+        raise ValueError(f"{short_repr(topic)}: the suffix ':<digits>' is reserved for partitions")
     return topic
 
 

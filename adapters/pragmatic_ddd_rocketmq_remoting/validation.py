@@ -4,6 +4,8 @@ import functools
 import re
 from typing import Final
 
+from pragmatic_ddd._plain_text import short_repr
+
 MAX_TOPIC_LENGTH: Final = 127
 
 _TOPIC = re.compile(r"[%a-zA-Z0-9_-]+")
@@ -32,10 +34,11 @@ def checked_topic(topic: str) -> str:
     """
     if len(topic) > MAX_TOPIC_LENGTH or not _TOPIC.fullmatch(topic):
         raise RejectedMessageError(
-            f"topic {topic!r}: must be 1 to {MAX_TOPIC_LENGTH} letters, digits, '%', '_' or '-'"
+            f"topic {short_repr(topic)}: must be 1 to {MAX_TOPIC_LENGTH} letters, digits, '%', '_' "
+            "or '-'"
         )
     if topic in _SYSTEM_TOPICS or topic.startswith(_SYSTEM_PREFIXES):
-        raise RejectedMessageError(f"topic {topic!r} is reserved by RocketMQ")
+        raise RejectedMessageError(f"topic {short_repr(topic)} is reserved by RocketMQ")
     return topic
 
 
@@ -54,14 +57,18 @@ def check_body(body: bytes, max_bytes: int, *, allow_nul: bool) -> None:
 def check_word(what: str, text: str) -> None:
     """Reject a text that is empty or contains whitespace."""
     if text.split() != [text]:
-        raise RejectedMessageError(f"{what} {text!r}: must be one word, without whitespace")
+        raise RejectedMessageError(
+            f"{what} {short_repr(text)}: must be one word, without whitespace"
+        )
 
 
 def check_text(what: str, text: str, control: re.Pattern[str]) -> None:
     """Reject a text with a lone surrogate, or a character that ``control`` matches."""
     if control.search(text):
-        raise RejectedMessageError(f"{what} {text!r}: contains a control character")
+        raise RejectedMessageError(f"{what} {short_repr(text)}: contains a control character")
     try:
         text.encode()
     except UnicodeEncodeError as error:
-        raise RejectedMessageError(f"{what} {text!r}: cannot be encoded as UTF-8") from error
+        raise RejectedMessageError(
+            f"{what} {short_repr(text)}: cannot be encoded as UTF-8"
+        ) from error

@@ -6,6 +6,8 @@ from typing import Protocol, TypeVar
 
 import attrs
 
+from pragmatic_ddd._plain_text import short_repr
+
 _NAME = re.compile(r"[A-Za-z][A-Za-z0-9_.-]*")
 MAX_NAME_LENGTH = 200
 
@@ -23,8 +25,8 @@ def checked_name(name: object, owner: str) -> str:
     """
     if not isinstance(name, str) or len(name) > MAX_NAME_LENGTH or not _NAME.fullmatch(name):
         raise TypeError(
-            f"invalid name {name!r} for {owner}: expected an ASCII letter followed by letters, "
-            f"digits, '.', '_' or '-', at most {MAX_NAME_LENGTH} characters in total"
+            f"invalid name {short_repr(name)} for {owner}: expected an ASCII letter followed by "
+            f"letters, digits, '.', '_' or '-', at most {MAX_NAME_LENGTH} characters in total"
         )
     return name
 

@@ -7,6 +7,7 @@ from typing import Generic, Protocol, TypeVar
 
 import attrs
 
+from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.domain.broken_rules import BrokenRule, MessageCode
 from pragmatic_ddd.domain.callables import check_synchronous, is_true, synchronous_result
 from pragmatic_ddd.errors import BrokenRuleAggregateError, BrokenRuleError
@@ -285,7 +286,7 @@ class EntityRule(Generic[ModelT]):
         code = rule.code if isinstance(rule, MessageCode) else rule
         codes = [item.code for item in self.items]
         if code not in codes:
-            raise ValueError(f"unknown rule {code!r}: expected one of {codes}")
+            raise ValueError(f"unknown rule {short_repr(code)}: expected one of {codes}")
         return codes.index(code)
 
 

@@ -21,6 +21,7 @@ import attrs
 
 from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd._orm import is_mapped, key_columns, mapped_columns, mapper_of
+from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.domain.annotations import annotations_of
 from pragmatic_ddd.domain.model import FrozenModel, MutableModel, is_pydantic_model
 
@@ -87,8 +88,8 @@ class IdClass:
             identity = None
         if identity is None or id_text(identity) != text:
             raise TypeError(
-                f"cannot convert {text!r} to {self.kind.__qualname__}, because its __str__ does "
-                "not contain the value unchanged: pass the id itself"
+                f"cannot convert {short_repr(text)} to {self.kind.__qualname__}, because its "
+                "__str__ does not contain the value unchanged: pass the id itself"
             )
         return identity
 

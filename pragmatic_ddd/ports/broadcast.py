@@ -13,18 +13,21 @@ from typing import Any, Protocol
 import attrs
 from attrs import validators
 
+from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.domain.names import is_name
 from pragmatic_ddd.ports.events import Receipt
 
 
 def _aware(_: object, attribute: "attrs.Attribute[dt.datetime]", value: object) -> None:
     if not isinstance(value, dt.datetime) or value.utcoffset() is None:
-        raise ValueError(f"{attribute.name} must be a datetime with a time zone, got {value!r}")
+        raise ValueError(
+            f"{attribute.name} must be a datetime with a time zone, got {short_repr(value)}"
+        )
 
 
 def _non_empty(_: object, attribute: "attrs.Attribute[str]", value: object) -> None:
     if not isinstance(value, str) or not value:
-        raise ValueError(f"{attribute.name} must be a non-empty string, got {value!r}")
+        raise ValueError(f"{attribute.name} must be a non-empty string, got {short_repr(value)}")
 
 
 def _json(_: object, attribute: "attrs.Attribute[bytes]", value: object) -> None:
@@ -46,19 +49,22 @@ def _copy_headers(headers: Mapping[str, str]) -> Mapping[str, str]:
     for name, value in headers.items():
         if not all(isinstance(text, str) for text in (name, value)):
             raise TypeError(
-                f"headers must map strings to strings, got {name!r}: {type(value).__name__}"
+                f"headers must map strings to strings, got {short_repr(name)}: "
+                f"{type(value).__name__}"
             )
     return dict(headers)
 
 
 def _non_negative(_: object, attribute: "attrs.Attribute[int]", value: object) -> None:
     if not isinstance(value, int) or isinstance(value, bool) or value < 0:
-        raise ValueError(f"{attribute.name} must be a non-negative integer, got {value!r}")
+        raise ValueError(
+            f"{attribute.name} must be a non-negative integer, got {short_repr(value)}"
+        )
 
 
 def _positive(_: object, attribute: "attrs.Attribute[Any]", value: object) -> None:
     if not isinstance(value, int) or isinstance(value, bool) or value < 1:
-        raise ValueError(f"{attribute.name} must be a positive integer, got {value!r}")
+        raise ValueError(f"{attribute.name} must be a positive integer, got {short_repr(value)}")
 
 
 @attrs.frozen(kw_only=True)

@@ -18,6 +18,8 @@ from uuid import UUID
 
 import attrs
 
+from pragmatic_ddd._plain_text import short_repr
+
 RowT = TypeVar("RowT")
 OtherT = TypeVar("OtherT")
 CriteriaT_contra = TypeVar("CriteriaT_contra", contravariant=True)
@@ -32,9 +34,9 @@ _MAX_ROWS = 2**63 - 1  # for LIMIT and OFFSET
 
 def _count(_: object, attribute: "attrs.Attribute[int]", value: object) -> None:
     if not isinstance(value, int) or isinstance(value, bool):
-        raise TypeError(f"{attribute.name} must be an integer, got {value!r}")
+        raise TypeError(f"{attribute.name} must be an integer, got {short_repr(value)}")
     if value < 1:
-        raise ValueError(f"{attribute.name} must be at least 1, got {value!r}")
+        raise ValueError(f"{attribute.name} must be at least 1, got {short_repr(value)}")
 
 
 @attrs.frozen(kw_only=True)
@@ -111,10 +113,10 @@ def _check_sort_key(_: object, attribute: "attrs.Attribute[object]", value: obje
     if isinstance(value, enum.Enum) or not isinstance(value, _SORT_KEY_TYPES):
         raise TypeError(
             f"{attribute.name} must be of types that compare exactly (str, int, Decimal, date, "
-            f"datetime, UUID or bytes), got {type(value).__qualname__} {value!r}"
+            f"datetime, UUID or bytes), got {type(value).__qualname__} {short_repr(value)}"
         )
     if isinstance(value, Decimal) and not value.is_finite():
-        raise ValueError(f"{attribute.name} must be finite, got {value!r}")
+        raise ValueError(f"{attribute.name} must be finite, got {short_repr(value)}")
 
 
 @attrs.frozen(kw_only=True)

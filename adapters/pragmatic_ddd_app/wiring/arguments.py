@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, TypeAlias
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from pragmatic_ddd._plain_text import forbidden_character_note
+from pragmatic_ddd._plain_text import forbidden_character_note, short_repr
 from pragmatic_ddd.application.configuration import (
     EnvironmentConfigurationSource,
     LayeredConfigurationSource,
@@ -146,15 +146,15 @@ def checked_headers(headers: object) -> dict[str, str]:
         if not name or not message_headers.is_valid_header(name):
             raise ValueError(f"headers: a name must be {printable}, got {safe_repr(name)}")
         if name in _RESERVED_HEADERS:
-            raise ValueError(f"headers: remove {name!r}, which the library sets")
+            raise ValueError(f"headers: remove {short_repr(name)}, which the library sets")
         if not isinstance(value, str):
             raise TypeError(
-                f"headers[{name!r}] must be a string, got {type(value).__name__}: "
+                f"headers[{short_repr(name)}] must be a string, got {type(value).__name__}: "
                 f"{_conversion_advice(value)}"
             )
         if not message_headers.is_valid_header(value):
             raise ValueError(
-                f"headers[{name!r}] must be {printable}, got {len(value)} characters"
+                f"headers[{short_repr(name)}] must be {printable}, got {len(value)} characters"
                 f"{forbidden_character_note(value)}"
             )
     return dict(headers)

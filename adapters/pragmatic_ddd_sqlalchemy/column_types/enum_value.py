@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 
 import sqlalchemy as sa
 
+from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.application.inputs.arguments import check_class, check_count
 from pragmatic_ddd_sqlalchemy.errors import ColumnValueError
 from pragmatic_ddd_sqlalchemy.tables import exact_text
@@ -69,7 +70,7 @@ class EnumValueType(sa.types.TypeDecorator[EnumT]):
         try:
             return None if value is None else self.kind(value)
         except ValueError as error:
-            raise self._invalid(f"stored value {value!r} is not in the enum") from error
+            raise self._invalid(f"stored value {short_repr(value)} is not in the enum") from error
 
     def __repr__(self) -> str:
         """Return the storage type for Alembic, so that migrations do not import the enum."""

@@ -9,6 +9,7 @@ from typing import Any
 
 import sqlalchemy as sa
 
+from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.application.events.retries import error_line
 from pragmatic_ddd_sqlalchemy.durable.rows import SagaRow
 
@@ -36,7 +37,7 @@ def read_state(instance: SagaRow, connection: sa.Connection) -> dict[str, object
         return f"table {name} does not exist"
     except (sa.exc.SQLAlchemyError, TypeError, ValueError) as error:
         return f"cannot read table {name}: {error_line(getattr(error, 'orig', None) or error)}"
-    return f"table {name} has no row with the id {key!r}"
+    return f"table {name} has no row with the id {short_repr(key)}"
 
 
 def _stored_forms(column: sa.Column[Any], key: str) -> list[object]:

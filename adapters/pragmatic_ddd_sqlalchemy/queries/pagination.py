@@ -19,6 +19,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Session
 from sqlalchemy.sql import operators
 
+from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.application.inputs.arguments import check_count, check_type, is_callable, of_type
 from pragmatic_ddd.errors import ScrollPositionError
 from pragmatic_ddd.ports import PageRequest, PageResult, ScrollPosition, ScrollResult, ScrollValue
@@ -441,8 +442,8 @@ class OrderedQuery(Generic[RowT]):
         for row_keys, following in itertools.pairwise(keys):
             if row_keys == following:
                 raise ValueError(
-                    f"two rows have the sort keys {row_keys!r}, so rows would be skipped: add a "
-                    "key that distinguishes them"
+                    f"two rows have the sort keys {short_repr(row_keys)}, so rows would be "
+                    "skipped: add a key that distinguishes them"
                 )
 
 

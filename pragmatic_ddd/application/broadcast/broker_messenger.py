@@ -13,6 +13,7 @@ import datetime as dt
 
 import attrs
 
+from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.application.event_origin import occurred_at_of, origin_of
 from pragmatic_ddd.application.inputs.arguments import check_non_blank, implements
 from pragmatic_ddd.application.payloads import binary_body, remove_format
@@ -53,7 +54,7 @@ class BrokerBroadcastMessenger:
                 if isinstance(error, EventRejectedError)
                 else BroadcastSendError
             )
-            reason = f"topic {topic!r}: {error.reason}"
+            reason = f"topic {short_repr(topic)}: {error.reason}"
             raise kind(envelope.message_type, envelope.message_id, reason) from error
 
 

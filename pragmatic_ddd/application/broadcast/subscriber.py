@@ -15,6 +15,7 @@ from typing import Generic, TypeVar
 import attrs
 from attrs import validators
 
+from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.application.event_origin import origin_of
 from pragmatic_ddd.application.inputs.arguments import implements, is_callable, non_blank, of_type
 from pragmatic_ddd.application.message_context import inherited_headers
@@ -110,7 +111,9 @@ class BroadcastSubscriber(Generic[EventT]):
             raise self._error(event, f"the headers must be a mapping, got {type(headers).__name__}")
         for name, value in headers.items():
             if not all(isinstance(text, str) for text in (name, value)):
-                raise self._error(event, f"header {name!r}: name and value must be strings")
+                raise self._error(
+                    event, f"header {short_repr(name)}: name and value must be strings"
+                )
         headers = {**inherited_headers(), **headers}
         if event.operation_code is not None:
             return {**headers, OPERATION_CODE: event.operation_code}
@@ -128,7 +131,7 @@ def _check_lossless(path: str, value: object) -> None:
         case Mapping():
             for key, item in value.items():
                 if not isinstance(key, str):
-                    raise TypeError(f"the key {key!r} in {path} must be a string")
+                    raise TypeError(f"the key {short_repr(key)} in {path} must be a string")
                 _check_lossless(f"{path}.{key}", item)
         case list() | tuple():
             for position, item in enumerate(value):

@@ -11,6 +11,7 @@ from typing import Any, TypeVar, cast, get_type_hints
 import attrs
 
 from pragmatic_ddd._misuse import MisuseLog
+from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.application.configuration._warnings import scope_of
 from pragmatic_ddd.application.configuration.setting_types import (
     Parser,
@@ -164,7 +165,7 @@ class _Binder:
         except ValueError as error:
             if setting == "" and default is None:
                 return _UNSET
-            shown = "" if is_secret else f" = {setting!r}"
+            shown = "" if is_secret else f" = {short_repr(setting)}"
             detail = f": {_reason(error)}"
             if is_secret:
                 detail = _secret_detail(field, error, is_parsed=value is not _UNSET)

@@ -16,6 +16,8 @@ from functools import partial
 from pathlib import Path
 from typing import Union, get_args, get_origin
 
+from pragmatic_ddd._plain_text import short_repr
+
 Parser = Callable[[object], object]
 
 _BOOLEANS = {
@@ -215,7 +217,7 @@ def _items(collection: Callable[[list[object]], object], parse: Parser, value: o
         try:
             items.append(parse(item))
         except ValueError as error:
-            raise ValueError(f"[{position}] = {item!r}: {error}") from error
+            raise ValueError(f"[{position}] = {short_repr(item)}: {error}") from error
     return collection(items)
 
 

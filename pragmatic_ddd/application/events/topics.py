@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterable
 import attrs
 
 from pragmatic_ddd._misuse import MisuseLog
+from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.application.configuration.binding import warn_of_unknown_key
 from pragmatic_ddd.application.configuration.sources import (
     keys_of,
@@ -120,11 +121,11 @@ class ConfigurableTopicResolver:
 
     def _checked(self, key: str, topic: object) -> str:
         if not isinstance(topic, str) or not _is_topic(topic):
-            raise ConfigurationError([f"{key} = {topic!r}: {_RULE}"])
+            raise ConfigurationError([f"{key} = {short_repr(topic)}: {_RULE}"])
         try:
             synchronous_result("broker_rule", self.broker_rule(topic))
         except ValueError as error:
-            raise ConfigurationError([f"{key} = {topic!r}: {error}"]) from error
+            raise ConfigurationError([f"{key} = {short_repr(topic)}: {error}"]) from error
         return topic
 
 

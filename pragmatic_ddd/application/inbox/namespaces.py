@@ -13,6 +13,8 @@ Before removing one, delete the rows that remain under the plain name. For examp
 import re
 from typing import Final
 
+from pragmatic_ddd._plain_text import short_repr
+
 # A stored format: see ADR 0040.
 PREFIX: Final = "namespace:"
 
@@ -23,7 +25,8 @@ def check_namespace(namespace: object) -> None:
     """Raise ``ValueError`` unless this is a valid namespace."""
     if not isinstance(namespace, str) or not _NAMESPACE.fullmatch(namespace):
         raise ValueError(
-            f"namespace must be 1 to 64 ASCII letters, digits, '.', '_' or '-', got {namespace!r}"
+            "namespace must be 1 to 64 ASCII letters, digits, '.', '_' or '-', got "
+            f"{short_repr(namespace)}"
         )
 
 

@@ -13,6 +13,7 @@ from typing import Generic, TypeVar
 
 import attrs
 
+from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.application.events.dispatch import reject_unfinished
 from pragmatic_ddd.application.inbox.arrival import arrival_of, fetched_arrival_of
 from pragmatic_ddd.application.inbox.gap_policies import Wait
@@ -140,8 +141,9 @@ def _check_same_aggregate(fetched: Arrival, arrival: Arrival) -> None:
     )
     if actual != expected:
         raise ValueError(
-            f"event {fetched.message_id} of {actual[0]} {actual[1]!r} was fetched for a gap in "
-            f"{expected[0]} {expected[1]!r}: the gap policy must return that aggregate's events"
+            f"event {fetched.message_id} of {actual[0]} {short_repr(actual[1])} was fetched for a "
+            f"gap in {expected[0]} {short_repr(expected[1])}: the gap policy must return that "
+            "aggregate's events"
         )
 
 

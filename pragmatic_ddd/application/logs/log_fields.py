@@ -5,7 +5,7 @@ The keys have a prefix, because ``logging`` raises if a host's record factory ha
 
 from typing import Any, TypeAlias
 
-from pragmatic_ddd._plain_text import escape_controls
+from pragmatic_ddd._plain_text import escape_controls, shortened
 from pragmatic_ddd.ports.consumer import InboundMessage
 from pragmatic_ddd.ports.deliveries import ClaimedDelivery
 from pragmatic_ddd.ports.message_headers import CORRELATION_ID, is_valid_header
@@ -37,8 +37,8 @@ def log_fields(
     that uses one needs ``logging.Formatter(..., defaults={...})``.
     """
     return {
-        "pragmatic_ddd_event_id": event_id and escape_controls(event_id),
-        "pragmatic_ddd_event_name": event_name and escape_controls(event_name),
+        "pragmatic_ddd_event_id": event_id and escape_controls(shortened(event_id)),
+        "pragmatic_ddd_event_name": event_name and escape_controls(shortened(event_name)),
         "pragmatic_ddd_subscriber": subscriber,
         "pragmatic_ddd_attempt": attempt,
         "pragmatic_ddd_correlation_id": correlation_id and escape_controls(correlation_id),

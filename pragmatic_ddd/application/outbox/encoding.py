@@ -11,7 +11,7 @@ import attrs
 from attrs import validators
 
 from pragmatic_ddd._misuse import MisuseLog
-from pragmatic_ddd._plain_text import forbidden_character_note
+from pragmatic_ddd._plain_text import forbidden_character_note, short_repr
 from pragmatic_ddd.application.event_origin import with_origin
 from pragmatic_ddd.application.inputs.arguments import implements, is_callable, of_type
 from pragmatic_ddd.application.inputs.timestamp import parsed_timestamp
@@ -219,7 +219,7 @@ class EventEncoding:
                 if not is_valid_header(text):
                     raise EventSerializationError(
                         event.event_type,
-                        f"headers[{name!r}]",
+                        f"headers[{short_repr(name)}]",
                         f"expected printable text of at most {MAX_HEADER_LENGTH} characters, "
                         f"got {_header_problem(text)}",
                     )

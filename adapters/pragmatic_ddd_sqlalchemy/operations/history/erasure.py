@@ -13,6 +13,7 @@ from collections.abc import Mapping, Sequence
 import attrs
 import sqlalchemy as sa
 
+from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.errors import UnfinishedWorkError
 from pragmatic_ddd.ports.outbox_message import OutboxStatus
 from pragmatic_ddd_sqlalchemy.deliveries.changes import DeliveryChanges
@@ -113,7 +114,7 @@ class Erasure:
 
     @property
     def _subject(self) -> str:
-        return f"{self.search.aggregate_type} {self.search.aggregate_id!r}".strip()
+        return f"{self.search.aggregate_type} {short_repr(self.search.aggregate_id)}".strip()
 
     @property
     def _erased_event(self) -> dict[str, str]:

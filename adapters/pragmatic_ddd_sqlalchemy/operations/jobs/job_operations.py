@@ -8,6 +8,7 @@ from typing import TypeVar
 import sqlalchemy as sa
 
 from pragmatic_ddd._loggers import get_logger
+from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.application.inputs.arguments import (
     check_count,
     check_non_blank,
@@ -271,7 +272,9 @@ class JobOperations:
             ).with_fix(fix, command_line="pass --app")
         view = self.find(message_id)
         if view is None:
-            raise SubscriptionError(f"job {message_id!r} was not found; it may have been purged")
+            raise SubscriptionError(
+                f"job {short_repr(message_id)} was not found; it may have been purged"
+            )
         entry = self._subscribers.store.find(message_id)
         message = self._delivered_message(message_id) if entry is None else entry.message
         if message is None or message.payload == ERASED.encode():

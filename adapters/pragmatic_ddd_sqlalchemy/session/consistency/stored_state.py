@@ -13,6 +13,7 @@ from typing import Any, TypeVar, cast
 import sqlalchemy as sa
 from sqlalchemy.orm import Mapper, Session, attributes, selectinload, undefer
 
+from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.application.inputs.arguments import check_type
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.errors import ConcurrencyError, UnitOfWorkError
@@ -195,4 +196,4 @@ def _is_stale(stack: FrameStack, state: State, stored: AggregateRoot) -> bool:
 
 def _describe(state: State) -> str:
     key = state.identity or ()
-    return f"{state.class_.__name__} {key[0] if len(key) == 1 else key!r}"
+    return f"{state.class_.__name__} {short_repr(key[0] if len(key) == 1 else key)}"

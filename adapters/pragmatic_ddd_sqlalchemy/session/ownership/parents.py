@@ -14,6 +14,7 @@ from sqlalchemy.orm import Session
 from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.orm.collections import collection_adapter
 
+from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.domain.entity import id_of
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.session.ownership.backref_entries import drop_implicit_entries
@@ -168,4 +169,4 @@ def _remove(parent: object, relationship: Relationship, child: object) -> None:
 
 
 def _path(parent: object, relationship: Relationship) -> str:
-    return f"{type(parent).__name__}({id_of(parent)!r}).{relationship.key}"
+    return f"{type(parent).__name__}({short_repr(id_of(parent))}).{relationship.key}"

@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 
 import attrs
 
+from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.domain import AggregateRoot, DomainEvent
 from pragmatic_ddd.domain.checkpoint import Checkpoint
 from pragmatic_ddd.domain.entity import id_of, is_identified_by
@@ -244,4 +245,4 @@ def _already_tracked(_: AggregateRoot) -> None:
 
 
 def _describe(aggregate: AggregateRoot) -> str:
-    return f"{type(aggregate).__name__} {id_of(aggregate)!r}"
+    return f"{type(aggregate).__name__} {short_repr(id_of(aggregate))}"

@@ -15,6 +15,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Mapper, Session
 
 from pragmatic_ddd._orm import id_columns, key_columns
+from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.domain.entity import canonical_text, composite_key_of
 from pragmatic_ddd.domain.typed_ids import (
     IdClass,
@@ -66,7 +67,7 @@ def key_values(
     if len(given) != len(columns):
         names = ", ".join(column.name for column in columns)
         raise ValueError(
-            f"aggregate_id must have one value for each of {names}, got {aggregate_id!r}"
+            f"aggregate_id must have one value for each of {names}, got {short_repr(aggregate_id)}"
         )
     try:
         return tuple(
@@ -136,7 +137,9 @@ def _from_text(
                 return _stored_uuid(column, value, str(parsed), session)
             return parsed if kind.as_uuid else value
     except ValueError:
-        raise ValueError(f"{value!r} is not a valid key for {column}, a {kind!r}") from None
+        raise ValueError(
+            f"{short_repr(value)} is not a valid key for {column}, a {kind!r}"
+        ) from None
     return value
 
 
@@ -166,7 +169,7 @@ def _typed_key(described: IdClass, value: object) -> object:
     identity = described.parse(value)
     plain = described.unwrap(identity)
     if isinstance(plain, int) and not _fits(plain, 64):
-        raise ValueError(f"{value!r} is out of range for a key")
+        raise ValueError(f"{short_repr(value)} is out of range for a key")
     return identity
 
 

@@ -2,6 +2,7 @@
 
 from typing import TypeGuard
 
+from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.domain.entity import id_of
 
@@ -21,4 +22,4 @@ def has_events(instance: object) -> TypeGuard[AggregateRoot]:
 
 def describe(aggregate: AggregateRoot) -> str:
     """Name an aggregate in an error message."""
-    return f"{aggregate.aggregate_name} {id_of(aggregate)!r}"
+    return f"{aggregate.aggregate_name} {short_repr(id_of(aggregate))}"

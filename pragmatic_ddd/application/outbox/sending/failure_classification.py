@@ -25,6 +25,7 @@ from collections.abc import Callable
 
 import attrs
 
+from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.application.background.backoff import Backoff
 from pragmatic_ddd.application.background.periodic import Reminder
 from pragmatic_ddd.application.background.process import reset_in_child
@@ -256,7 +257,7 @@ class ResultClassifier:
             return True
         if not isinstance(response, BaseException):
             message = claimed.message
-            reason = f"the event manager returned {response!r} instead of a receipt"
+            reason = f"the event manager returned {short_repr(response)} instead of a receipt"
             response = EventPublishError(message.message_id, message.event_type, reason)
         if isinstance(response, PragmaticError):
             counted = self._add_failure(claimed, response, outcome, final=not response.retryable)
