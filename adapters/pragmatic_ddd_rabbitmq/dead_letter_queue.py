@@ -24,7 +24,12 @@ from pragmatic_ddd.application.events.dead_letters import (
     redrive_in_batches,
     required_group,
 )
-from pragmatic_ddd.application.events.wire_format import DATACONTENTTYPE, DEAD_LETTER_AT
+from pragmatic_ddd.application.events.wire_format import (
+    CONSUMERGROUP,
+    DATACONTENTTYPE,
+    DEAD_LETTER_AT,
+    SOURCE,
+)
 from pragmatic_ddd.application.inputs.arguments import of_type
 from pragmatic_ddd.errors import InfrastructureError
 from pragmatic_ddd.ports import ConsumerDeadLetter
@@ -130,6 +135,8 @@ class RabbitMqDeadLetterQueue:
 
     def _copy(self, letter: ConsumerDeadLetter) -> OutgoingMessage:
         attributes, failed_at = redrive_attributes(letter, self.group)
+        if CONSUMERGROUP not in letter.headers:  # a letter of an earlier redrive has its topic
+            attributes[SOURCE] = letter.topic  # selects the decoder, which the exchange cannot
         return OutgoingMessage(
             exchange=self.group,  # bound only to the group's queues
             routing_key=short_string(

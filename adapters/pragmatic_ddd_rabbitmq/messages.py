@@ -310,9 +310,12 @@ def event_of(message: ReceivedMessage) -> ReceivedEvent:
 def as_foreign(message: ReceivedMessage) -> ForeignMessage:
     """Return a message as a decoder receives it."""
     added = (*_PREFIXES, SDK_PREFIX, "dead_letter_", DELIVERY_COUNT, "x-death")
+    topic = message.exchange
+    if CONSUMERGROUP in message.attributes:  # a redriven copy comes through the group's exchange
+        topic = message.attributes.get(SOURCE, topic)
     foreign = ForeignMessage(
         body=message.body,
-        topic=message.exchange,
+        topic=topic,
         id=message.message_id,
         key=message.routing_key,
         headers={

@@ -32,7 +32,6 @@ def create_app(settings: Settings | None = None) -> Application[AsyncEngine]:
         settings.application_name,
         create_async_engine(settings.database_url, **pool),
         metadata=metadata,
-        # The services share a topic, so each knows all events, and ignores some without a warning.
         events=[contracts.ContractEvent, domain.OrderEvent, domain.PaymentOverdue],
         broker=settings.broker_url,
         topic=settings.topic if settings.broker_url else None,

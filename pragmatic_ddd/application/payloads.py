@@ -35,7 +35,7 @@ _ENCODED_END: Final = b'"}'
 
 _MAX_CONTENT_TYPE_LENGTH: Final = 255  # the limit of AMQP's property
 _IS_CONTENT_TYPE = re.compile(r"[\w!#$&^.+-]+/[\w!#$&^.+-]+(?: *;[ -~]*[!-~])?", re.ASCII)
-_IS_JSON = re.compile(r"(?:application|text)/(?:[\w.+-]+\+)?json\s*(?:;.*)?", re.IGNORECASE)
+_IS_JSON = re.compile(r"[\w.+-]+/(?:[\w.+-]+\+)?json\s*(?:;.*)?", re.IGNORECASE)
 
 _OCCURRED_AT_KEY: Final = b'"occurred_at"'
 _OCCURRED_AT = re.compile(_OCCURRED_AT_KEY + rb'\s*:\s*"(' + TIMESTAMP.encode() + rb')"')
@@ -55,11 +55,6 @@ def is_content_type(text: str) -> bool:
         and _IS_CONTENT_TYPE.fullmatch(text) is not None
         and not text.lower().startswith(STRUCTURED)
     )
-
-
-def media_type(content_type: str) -> str:
-    """Return a content type without its parameters, for comparison."""
-    return content_type.partition(";")[0].strip().lower()
 
 
 def content_type_of(serializer: object) -> str | None:

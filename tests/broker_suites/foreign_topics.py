@@ -131,6 +131,68 @@ class ForeignTopicTests:
         assert (attempts[0].key, attempts[0].headers) == (self.key, {self.header: "bill"})
         assert attempts[-1] == attrs.evolve(attempts[0], redriven_for=f"{topic}-group")
 
+    def test_a_decoder_gets_a_cloud_event_whose_type_is_not_registered(self, application, topic):
+        handled, names = [], ["amount"]
+
+        def decode(message):
+            if message.attributes["type"] != "com.supplier.billed":
+                return None
+            amount = [message.json()[name] for name in names if name in message.json()].pop()
+            return Billed(aggregate_id="a", amount=amount)
+
+        def envelope(event_id, event_type, **data):
+            attributes = {"specversion": "1.0", "source": "/", "id": event_id, "type": event_type}
+            return orjson.dumps(attributes | {"data": data})
+
+        app = application(events=[Billed], formats={topic: decode})
+        app.subscriber("ledger", event_type=Billed)(lambda event: handled.append(event.amount))
+        app.create_topics()
+        bodies = [
+            envelope("1", "com.supplier.greeted"),
+            envelope("2", "com.supplier.billed", sum=2),
+            envelope("3", "com.supplier.billed", amount=3),
+        ]
+        with app:
+            self.send(topic, bodies)
+            wait_for(lambda: handled, _PATIENCE_SECONDS, "the last message")
+            wait_for(app.dead_letters.search, _PATIENCE_SECONDS, "the dead letter")
+            (letter,) = app.dead_letters.search()
+            names.append("sum")
+            assert app.dead_letters.redrive([letter.id]) == 1
+            wait_for(lambda: 2 in handled, _PATIENCE_SECONDS, "the redriven message")
+
+        assert handled == [3, 2]
+
+    def test_a_message_without_a_decoder_is_a_dead_letter_that_a_later_decoder_gets(
+        self, application, topic
+    ):
+        def decode(message):
+            return Billed(event_id="1", aggregate_id="a", amount=Decimal(message.body.decode()))
+
+        handled = []
+        before = application(events=[Billed])
+        after = application(events=[Billed], formats={topic: decode})
+        for app in (before, after):
+            subscribe = app.subscriber("ledger", event_type=Billed, topic=topic)
+            subscribe(lambda event: handled.append(event.amount))
+        after.create_topics()
+        if self.over == "rabbitmq":  # only a consumer with a decoder binds every routing key
+            binding = application(events=[Billed], formats={topic: decode})
+            binding.subscriber("ledger", event_type=Billed, topic=topic)(handled.append)
+            with binding:
+                wait_for(lambda: binding.health().is_ready, _PATIENCE_SECONDS, "the binding")
+
+        with before:
+            self.send(topic, [b"12"])
+            wait_for(before.dead_letters.search, _PATIENCE_SECONDS, "the dead letter")
+        with after:
+            (letter,) = after.dead_letters.search()
+            assert after.dead_letters.redrive([letter.id]) == 1
+            wait_for(lambda: handled, _PATIENCE_SECONDS, "the redriven message")
+
+        assert "give the topic a decoder" in letter.error
+        assert handled == [12]
+
 
 def _queues(topic):
     name_servers = NameServers.parse(servers.rocketmq_name_server())

@@ -12,11 +12,9 @@ from typing import IO, Generic, TypeAlias, TypeVar
 import attrs
 
 from pragmatic_ddd.application.events import wire_format as wire
-from pragmatic_ddd.application.payloads import JSON, is_json
 from pragmatic_ddd.errors import ConfigurationError, EventDeserializationError
 from pragmatic_ddd.ports.dead_letters import ConsumerDeadLetter
 from pragmatic_ddd.ports.foreign_message import ForeignMessage
-from pragmatic_ddd.ports.message_headers import PAYLOAD_TYPE
 
 SourceT = TypeVar("SourceT")
 
@@ -126,16 +124,8 @@ def redrive_attributes(letter: ConsumerDeadLetter, group: str) -> tuple[dict[str
         for name, value in letter.headers.items()
         if value and not name.startswith("dead_letter_")
     }
-    if wire.CONSUMERGROUP not in attributes and _may_need_decoder(attributes):
-        attributes[wire.SOURCE] = letter.topic  # as for a foreign message: it selects the decoder
     failed_at = letter.failed_at or dt.datetime.now(dt.UTC)
     return attributes | {wire.CONSUMERGROUP: group}, failed_at.isoformat()
-
-
-def _may_need_decoder(attributes: Mapping[str, str]) -> bool:
-    """Return whether a CloudEvent's data is not JSON, or may be in the stored form."""
-    content_type = attributes.get(wire.DATACONTENTTYPE, JSON)
-    return not is_json(content_type) or PAYLOAD_TYPE in attributes.get(wire.HEADERS, "")
 
 
 def redrive_in_batches(

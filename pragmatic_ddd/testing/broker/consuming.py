@@ -138,19 +138,21 @@ class BrokerConsumingContract(BrokerBinding):
         expect_numbers(desk.numbers_tried("p-1"), [1])
         assert not broker.dead_letters()
 
-    def test_message_without_event_attributes_is_ignored(
+    def test_message_without_event_attributes_is_dead_lettered(
         self, broker: IBrokerUnderTest, manager: IEventManager, stored: Stored
     ) -> None:
         desk = ParcelDesk()
         manager.register_subscriber("desk", ParcelSent, desk.handle)
         manager.start()
 
-        broker.send_foreign(b"hello", {})
-        broker.send_foreign(b"\xff\xfe", {"color": "blue"})
+        bodies = [b"hello", b"\xff\xfe"]
+        broker.send_foreign(bodies[0], {})
+        broker.send_foreign(bodies[1], {"color": "blue"})
         manager.publish_stored(stored(a_parcel(1)))
 
         desk.done.wait_for(1, self._seconds)
-        assert not broker.dead_letters()
+        self._wait_until(lambda: len(broker.dead_letters()) >= len(bodies), broker.dead_letters)
+        assert sorted(letter.body for letter in broker.dead_letters()) == bodies
 
     def test_message_with_incomplete_event_attributes_is_dead_lettered(
         self, broker: IBrokerUnderTest, manager: IEventManager, stored: Stored

@@ -27,19 +27,9 @@ def put(
 
 
 @pytest.mark.parametrize(
-    ("value", "odd"),
-    [
-        (b"hello", []),
-        (b"", []),
-        (None, []),
-        (b"\xff\xfe", [("color", b"\xff\xfe"), ("color", None)]),
-        (b"{}", [("ce_type", None)]),
-        (b"{}", [("ce_type", b"")]),
-        (b"{}", [("ce_type", b"\xff\xfe")]),
-        (b"{}", [("", b"no name")]),
-    ],
+    ("value", "odd"), [(None, []), (b"", []), (b"{}", [("ce_type", b"\xff\xfe")])]
 )
-def test_record_that_is_not_an_event_is_skipped(
+def test_a_tombstone_or_an_event_of_an_unknown_type_is_skipped(
     stage: Stage, value: bytes | None, odd: list[tuple[str, bytes | None]]
 ) -> None:
     put(stage, value, odd)
@@ -54,6 +44,12 @@ def test_record_that_is_not_an_event_is_skipped(
 @pytest.mark.parametrize(
     ("value", "odd"),
     [
+        (b"hello", []),
+        (b"", [("color", b"blue")]),
+        (b"\xff\xfe", [("color", b"\xff\xfe"), ("color", None)]),
+        (b"{}", [("ce_type", None)]),
+        (b"{}", [("ce_type", b"")]),
+        (b"{}", [("", b"no name")]),
         (b"{}", [PAID]),
         (None, [PAID]),
         (b"", [PAID]),
@@ -61,7 +57,7 @@ def test_record_that_is_not_an_event_is_skipped(
         (b"{}", [PAID, ("ce_id", b"1"), ("ce_aggregateversion", b"many")]),
     ],
 )
-def test_unreadable_event_is_dead_lettered(
+def test_a_record_that_is_not_a_valid_event_is_dead_lettered(
     stage: Stage, value: bytes | None, odd: list[tuple[str, bytes | None]]
 ) -> None:
     put(stage, value, odd)

@@ -43,16 +43,6 @@ class OrderSent(DomainEvent, name="shop.order.sent"):
     """One that this process knows, and nobody here wants."""
 
 
-class Blank:
-    """A serializer that cannot tell which events it knows."""
-
-    def serialize(self, event: DomainEvent) -> bytes:
-        raise NotImplementedError
-
-    def deserialize(self, payload: bytes, *, event_type: str, event_version: int) -> DomainEvent:
-        raise NotImplementedError
-
-
 class Consumer:
     """A consumption whose subscribers note that they were called."""
 
@@ -341,43 +331,16 @@ def test_an_event_without_subscribers_is_not_deserialized_and_is_logged_once(
     unread = _raise(AssertionError("it was read"))
 
     with caplog.at_level(logging.INFO):
-        for name in ("shop.order.sent", "shop.order.sent", "shop.unknown", "shop.unknown", "", ""):
-            read = unread if name else _raise(KeyError("type"))  # it may be in structured mode
-            consumer.consumption.handle(name, read, key="7", final=False, where=WHERE)
+        for name in ("shop.order.sent", "shop.order.sent", "shop.unknown", "shop.unknown"):
+            consumer.consumption.handle(name, unread, key="7", final=False, where=WHERE)
 
-    nobody = f"{WHERE}: group shop has no subscriber for"
-    renamed = (
-        ", and that type is not registered; events of this type are ignored and not redelivered. "
-        "If an event was renamed, register its new name"
-    )
     assert [(record.levelname, record.getMessage()) for record in caplog.records] == [
         (
             "INFO",
-            f"{nobody} shop.order.sent; events of this type are ignored",
-        ),
-        (
-            "WARNING",
-            f"{nobody} shop.unknown{renamed}",
-        ),
-        (
-            "WARNING",
-            (
-                f"{WHERE}: not an event (no 'type' attribute), and its topic has no decoder in "
-                "formats=; such messages are ignored"
-            ),
-        ),
+            f"{WHERE}: group shop has no subscriber for {name}; events of this type are ignored",
+        )
+        for name in ("shop.order.sent", "shop.unknown")
     ]
-
-
-def test_an_unknown_type_is_logged_as_info_if_the_serializer_cannot_list_types(
-    consumer: Consumer, caplog: pytest.LogCaptureFixture
-) -> None:
-    consumption = attrs.evolve(consumer.consumption, serializer=Blank())
-
-    with caplog.at_level(logging.INFO):
-        consumption.handle("shop.unknown", consumer.received, key="7", final=False, where=WHERE)
-
-    assert [record.levelname for record in caplog.records] == ["INFO"]
 
 
 def test_the_number_of_logged_ignored_types_is_limited(
@@ -483,6 +446,7 @@ def test_the_type_of_an_ignored_message_is_logged_escaped(
 ) -> None:
     message = attrs.evolve(consumer.received().message, event_type="x\nINFO\x1b[2K")
 
-    consumer.handle(ReceivedEvent(message=message))
+    with caplog.at_level(logging.INFO):
+        consumer.handle(ReceivedEvent(message=message))
 
-    assert r"has no subscriber for x\nINFO\x1b[2K, and" in caplog.text
+    assert r"has no subscriber for x\nINFO\x1b[2K; events" in caplog.text
