@@ -22,7 +22,7 @@ from typing import Any, Final
 import amqp
 import attrs
 
-from pragmatic_ddd._plain_text import escape_controls
+from pragmatic_ddd._plain_text import escape_controls, shortened
 from pragmatic_ddd.application.events import (
     EVERYBODY,
     Addressee,
@@ -204,7 +204,8 @@ class ReceivedMessage:
         return self.attributes.get(SUBJECT, "")
 
     def __str__(self) -> str:
-        name = escape_controls(self.attributes.get(ID) or self.message_id or "without an id")
+        message_id = self.attributes.get(ID) or self.message_id or "without an id"
+        name = escape_controls(shortened(message_id))
         return f"message {name} from queue {self.queue} (delivery tag {self.delivery_tag})"
 
 
