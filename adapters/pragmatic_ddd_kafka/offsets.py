@@ -12,6 +12,7 @@ import attrs
 from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
 
 from pragmatic_ddd._loggers import get_logger
+from pragmatic_ddd.ports.positions import Cursor
 from pragmatic_ddd_kafka.messages import PartitionId, ReceivedRecord
 
 _logger = get_logger(__name__)
@@ -34,6 +35,9 @@ class AssignedPartition:
 
     Attributes:
         id: The topic and partition number.
+        cursor: Its position, if the database holds that. The committed offset is then a report.
+        is_read: Whether its records are wanted. Otherwise it is paused until it is assigned again.
+        end_offset: The offset at which the client last reached its end.
         handled: The last acknowledged record.
         committed: The last offset that the coordinator has confirmed.
         received_bytes: The total size of the received records.
@@ -42,11 +46,24 @@ class AssignedPartition:
     """
 
     id: PartitionId
+    cursor: Cursor | None = None
+    is_read: bool = True
+    end_offset: int = 0
     handled: ReceivedRecord | None = None
     committed: int | None = None
     received_bytes: int = 0
     handled_bytes: int = 0
     is_paused: bool = False
+
+    @property
+    def next_offset(self) -> TopicPartition | None:
+        """The offset to commit, if any is known."""
+        if self.cursor is not None:
+            return TopicPartition(*self.id, self.cursor.position.offset) if self.is_read else None
+        if (last := self.handled) is None:
+            return None
+        # The leader epoch lets the next consumer detect log truncation after a leader change.
+        return TopicPartition(*self.id, last.offset + 1, leader_epoch=last.leader_epoch)
 
 
 @attrs.define(eq=False)
@@ -118,11 +135,10 @@ class OffsetCommitter:
 
 
 def _uncommitted(partitions: Iterable[AssignedPartition]) -> list[TopicPartition]:
-    # The leader epoch lets the next consumer detect log truncation after a leader change.
     return [
-        TopicPartition(*partition.id, last.offset + 1, leader_epoch=last.leader_epoch)
+        found
         for partition in partitions
-        if (last := partition.handled) is not None and last.offset + 1 != partition.committed
+        if (found := partition.next_offset) is not None and found.offset != partition.committed
     ]
 
 

@@ -53,6 +53,14 @@ class TopicReader:
             raise KafkaException(errors[0])
         return {result.partition: result.offset for result in found}
 
+    def offsets_at(self, partitions: Iterable[int], milliseconds: int) -> dict[int, int]:
+        """Return each partition's first offset from a time on, unless all its records are older."""
+        wanted = [TopicPartition(self.topic, number, milliseconds) for number in partitions]
+        found = self.client.offsets_for_times(wanted, timeout=self.timeout.total_seconds())
+        if errors := [result.error for result in found if result.error is not None]:
+            raise KafkaException(errors[0])
+        return {result.partition: result.offset for result in found if result.offset >= 0}
+
     def records(self, partition: int, offsets: range) -> Iterator[ReceivedRecord]:
         """Yield a partition's records in that range."""
         self.client.assign([TopicPartition(self.topic, partition, offsets.start)])
@@ -63,12 +71,15 @@ class TopicReader:
 
     def first_records(self, starts: Mapping[int, int]) -> dict[int, ReceivedRecord | None]:
         """Return each partition's first record from an offset, or ``None`` if it has none."""
-        self.client.assign([TopicPartition(self.topic, *start) for start in starts.items()])
+        assigned = [TopicPartition(self.topic, *start) for start in starts.items()]
+        self.client.assign(assigned)
         found: dict[int, ReceivedRecord | None] = {}
         while len(found) < len(starts):
             partition, record = self._next()
             found.setdefault(partition, record)
             self.client.pause([TopicPartition(self.topic, partition)])
+        self.client.unassign()
+        self.client.resume(assigned)  # a pause outlasts the assignment
         return found
 
     def offsets_of(self, number: int) -> range:

@@ -2,6 +2,7 @@
 
 The source acquires the stream's lease, takes over its pending entries, and then reads the next
 entries whenever the previous ones are acknowledged. After an error, it re-reads the pending ones.
+For an application, it reads after the position in the database instead, and moves the group there.
 """
 
 import contextlib
@@ -15,6 +16,7 @@ import attrs
 from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.errors import SourceUnavailableError
 from pragmatic_ddd.ports.consumer import Failure, ILanes, InboundMessage
+from pragmatic_ddd.ports.positions import Checkpoint, Cursor, ICursors
 from pragmatic_ddd_redis.dead_letter_writer import DeadLetterWriter
 from pragmatic_ddd_redis.delayed_copies import DelayedCopies
 from pragmatic_ddd_redis.errors import CommandError, NoReplyError, NotSentError, is_access_denied
@@ -24,6 +26,7 @@ from pragmatic_ddd_redis.reader import Abandoned, StreamReader
 logger = get_logger(__name__)
 
 _MAX_WAIT = dt.timedelta(milliseconds=500)
+_CURSOR_POLL_SECONDS = 0.1
 
 
 class AbandonedEntryError(Exception):
@@ -51,6 +54,7 @@ class StreamSource:
         max_crashes: How many consumers may stop on one entry before it is dead-lettered.
         dead_letters: Writes dead letters.
         delayed: Moves delayed copies back to the stream, if a delay is configured.
+        cursors: Provides the position, if an application's database holds it.
     """
 
     reader: StreamReader
@@ -60,6 +64,8 @@ class StreamSource:
     max_crashes: int
     dead_letters: DeadLetterWriter
     delayed: DelayedCopies | None
+    cursors: ICursors | None = None
+    _cursor: Cursor | None = attrs.field(default=None, init=False)
     _lanes: ILanes[StreamEntry] = attrs.field(init=False, repr=False)
     _is_owner: bool = attrs.field(default=False, init=False)  # it has taken the stream over
     _is_handing_over: bool = attrs.field(default=False, init=False)
@@ -75,6 +81,9 @@ class StreamSource:
     def receive(self) -> None:
         if self._is_owner and not self._may_continue():
             self._is_owner, self._is_handing_over = False, True
+            self._lanes.revoke()
+        if self._cursor is not None and self._cursor.is_closed:
+            self._cursor = None
             self._lanes.revoke()
         if not self._lanes.wait_until(self._is_drained, _MAX_WAIT.total_seconds()):
             return
@@ -117,27 +126,58 @@ class StreamSource:
 
     def _step(self) -> None:
         if self._is_owner:
-            self._read()
+            if self._wait_for_position():
+                self._read()
         elif self._is_handing_over or not self.is_assigned():
             self._release_lease()
             self._pause()
         elif self.reader.lease.is_held or self.reader.lease.acquire():
-            self._abandoned = self.reader.take_over()
-            self._is_owner = True
-            logger.info("%s now owns the stream", self.name)
+            # In this order, because the group that a takeover creates would count as a position.
+            if self._wait_for_position():
+                self._abandoned = self.reader.take_over()
+                self._is_owner = True
+                logger.info("%s now owns the stream", self.name)
         else:
             self._pause()
 
     def _pause(self) -> None:
         self._lanes.wait_until(lambda: False, self.acquire_interval_seconds)
 
+    def _wait_for_position(self) -> bool:
+        """Return whether the stream may be read, after a short wait if it may not."""
+        if self.cursors is None:
+            return True
+        if self._cursor is None:
+            self._cursor = self.cursors.request(self.topic, self.reader.stream)
+        if self._cursor.checked.wait(_MAX_WAIT.total_seconds()) and not self._cursor.is_open:
+            self._lanes.wait_until(lambda: False, _CURSOR_POLL_SECONDS)
+        return self._cursor.is_open
+
     def _read(self) -> None:
         until_due = None if self.delayed is None else self.delayed.move_due(self.reader.stream)
+        timeout = _MAX_WAIT if until_due is None else min(_MAX_WAIT, until_due)
+        if self._cursor is None:
+            self._read_from_group(timeout)
+        else:
+            self._read_from_cursor(self._cursor, timeout)
+
+    def _read_from_cursor(self, cursor: Cursor, timeout: dt.timedelta) -> None:
+        entries = self.reader.read_after(cursor.position)
+        if entries is None:  # the next cursor's check reports a gap
+            cursor.close()
+        elif not entries:
+            self.reader.wait(timeout)
+        else:
+            self._lanes.add(
+                [self._inbound(entry, Checkpoint(cursor, position)) for entry, position in entries]
+            )
+
+    def _read_from_group(self, timeout: dt.timedelta) -> None:
         entries = self.reader.read()
         if entries is None:  # the lease was lost
             return
         if not entries:
-            self.reader.wait(_MAX_WAIT if until_due is None else min(_MAX_WAIT, until_due))
+            self.reader.wait(timeout)
         elif entries[0].fields is None:
             logger.error("%s was deleted before group %s handled it", entries[0], self.reader.group)
             self.reader.acknowledge(entries[0])
@@ -145,7 +185,9 @@ class StreamSource:
             existing = itertools.takewhile(lambda entry: entry.fields is not None, entries)
             self._lanes.add([self._inbound(entry) for entry in existing])
 
-    def _inbound(self, entry: StreamEntry) -> InboundMessage[StreamEntry]:
+    def _inbound(
+        self, entry: StreamEntry, checkpoint: Checkpoint | None = None
+    ) -> InboundMessage[StreamEntry]:
         return InboundMessage(
             raw=entry,
             key=f"{entry.stream}/{entry.id.decode()}",
@@ -155,6 +197,7 @@ class StreamSource:
             read=functools.partial(entry.event, self.topic),
             as_foreign=functools.partial(entry.as_foreign, self.topic) if entry.fields else None,
             rejection=self._rejection(entry),
+            checkpoint=checkpoint,
         )
 
     def _rejection(self, entry: StreamEntry) -> AbandonedEntryError | None:
@@ -171,6 +214,8 @@ class StreamSource:
     def _release_lease(self) -> None:
         has_taken_over = self._is_owner or self._is_handing_over
         self._is_owner = self._is_handing_over = False
+        if self._cursor is not None:
+            self._cursor.close()
         try:
             if has_taken_over:
                 self.reader.hand_over()

@@ -91,6 +91,75 @@ end
 return entries
 """
 
+_DESCRIBE: Final = """
+-- Describes a stream in relation to an id; see StreamState.
+local function describe(stream, id)
+  local info = redis.pcall('XINFO', 'STREAM', stream)
+  if info.err and not string.find(info.err, 'no such key') then error(info) end
+  local named = {}
+  for place = 1, #info, 2 do named[info[place]] = info[place + 1] end
+  return {
+    named['first-entry'] and named['first-entry'][1] or false,
+    named['last-generated-id'] or '0-0',
+    named['max-deleted-entry-id'] or '0-0',
+    named['length'] or 0,
+    named['entries-added'] or (info.err and 0 or false),
+    #redis.call('XRANGE', stream, id, id)}
+end
+"""
+
+DESCRIBE: Final = (
+    _DESCRIBE
+    + """
+-- KEYS: stream. ARGV: id.
+return describe(KEYS[1], ARGV[1])
+"""
+)
+
+COUNT_AFTER: Final = """
+-- KEYS: stream. ARGV: id, last id, count. Returns the number of entries after the first id, up to
+-- that count, and the id of the last of them.
+local entries = redis.call('XRANGE', KEYS[1], '(' .. ARGV[1], ARGV[2], 'COUNT', ARGV[3])
+return {#entries, #entries > 0 and entries[#entries][1] or ARGV[2]}
+"""
+
+READ_AFTER: Final = (
+    _DESCRIBE
+    + """
+-- KEYS: lease, stream. ARGV: token, group, consumer, count, id, the number of entries up to it.
+-- Moves the group to that id unless it is there, and returns the entries after it, with the
+-- stream's description unless nothing has changed. Nil without the lease.
+local stream, group, consumer, id = KEYS[2], ARGV[2], ARGV[3], ARGV[5]
+if redis.call('GET', KEYS[1]) ~= ARGV[1] then return false end
+local groups = redis.pcall('XINFO', 'GROUPS', stream)
+if groups.err and not string.find(groups.err, 'no such key') then return groups end
+local state
+for _, found in ipairs(groups) do
+  local named = {}
+  for place = 1, #found, 2 do named[found[place]] = found[place + 1] end
+  if named['name'] == group then state = named end
+end
+local is_moved = not state or state['last-delivered-id'] ~= id or state['pending'] > 0
+local oldest
+if is_moved then
+  if not state then redis.call('XGROUP', 'CREATE', stream, group, id, 'MKSTREAM') end
+  oldest = redis.call('XPENDING', stream, group, '(' .. id, '+', 1)[1]
+  redis.call('XGROUP', 'DELCONSUMER', stream, group, consumer)
+  -- The number keeps the group's lag known. Redis 6 has none.
+  if redis.pcall('XGROUP', 'SETID', stream, group, id, 'ENTRIESREAD', ARGV[6]).err then
+    redis.call('XGROUP', 'SETID', stream, group, id)
+  end
+end
+local found = redis.call(
+  'XREADGROUP', 'GROUP', group, consumer, 'COUNT', ARGV[4], 'STREAMS', stream, '>')
+local entries = found and found[1][2] or {}
+if oldest and entries[1] and entries[1][1] == oldest[1] then  -- its count must count takeovers
+  redis.call('XCLAIM', stream, group, consumer, 0, oldest[1], 'RETRYCOUNT', oldest[4], 'JUSTID')
+end
+return {entries, (is_moved or #entries > 0) and describe(stream, id)}
+"""
+)
+
 DEAD_LETTER: Final = """
 -- KEYS: lease, stream, dead letters. ARGV: token, group, id, then names and values.
 -- Adds a dead letter and acknowledges the entry. Returns the dead letter's id, '' if this was

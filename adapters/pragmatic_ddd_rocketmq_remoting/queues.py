@@ -23,7 +23,9 @@ from pragmatic_ddd_rocketmq_remoting.protocol import (
 )
 from pragmatic_ddd_rocketmq_remoting.routes import Broker
 
-_READER = "TOOLS_CONSUMER"  # exists on every broker; a pull in an unknown group would create it
+TOOLS_GROUP = "TOOLS_CONSUMER"  # exists on every broker; a pull in an unknown group would create it
+RESET_REMARK = "OFFSET_RESET"
+
 _POLL_SECONDS = 0.002
 
 
@@ -60,14 +62,18 @@ class Queue:
         fields = {"consumerGroup": group, "commitOffset": str(offset)}
         self.client.call(self.broker, RequestCode.UPDATE_CONSUMER_OFFSET, self._fields | fields)
 
-    def read(self, offsets: range, tag: str = "*") -> Iterator[StoredMessage]:
+    def read(
+        self, offsets: range, tag: str = "*", *, group: str = TOOLS_GROUP
+    ) -> Iterator[StoredMessage]:
         """Yield the messages at these offsets that have not expired since.
 
         The broker filters by the hash of ``tag``, so messages with other tags can match.
         """
         offset = offsets.start
         while offset < offsets.stop:
-            response = self._pull(offset, tag)
+            response = self._pull(offset, tag, group)
+            if response.remark == RESET_REMARK:  # announced once, in place of the messages
+                response = self._pull(offset, tag, group)
             try:
                 yield from (
                     message
@@ -112,8 +118,8 @@ class Queue:
     def _offset(self, code: RequestCode) -> int:
         return self._number(self.client.call(self.broker, code, self._fields), "offset")
 
-    def _pull(self, offset: int, tag: str) -> Response:
-        fields = pull_fields(_READER, offset, tag=tag)
+    def _pull(self, offset: int, tag: str, group: str) -> Response:
+        fields = pull_fields(group, offset, tag=tag)
         return self.client.call(
             self.broker, RequestCode.PULL_MESSAGE, self._fields | fields, allowed=NO_MESSAGES
         )

@@ -13,13 +13,16 @@ queue or an aggregate. All times are on the monotonic clock.
 import time
 from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
 import attrs
 
 from pragmatic_ddd.ports.foreign_message import ForeignMessage
 from pragmatic_ddd.ports.outbox_claim import OutboxClaim
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
+
+if TYPE_CHECKING:  # only a service with a broker loads it
+    from pragmatic_ddd.ports.positions import Checkpoint
 
 RawT = TypeVar("RawT")
 
@@ -60,6 +63,7 @@ class ReceivedEvent:
         is_from_outbox: Whether it comes from the service's own outbox. Broker adapters leave this
             and ``outbox_claim`` unset.
         outbox_claim: The claim on its outbox row, which is marked as sent in the same commit.
+        checkpoint: The position that is stored in the same commit. The consumer engine sets it.
     """
 
     message: OutboxMessage
@@ -68,6 +72,7 @@ class ReceivedEvent:
     has_stable_aggregate_id: bool = True
     is_from_outbox: bool = attrs.field(default=False, eq=False, repr=False)
     outbox_claim: OutboxClaim | None = attrs.field(default=None, eq=False, repr=False)
+    checkpoint: "Checkpoint | None" = attrs.field(default=None, eq=False, repr=False)
 
 
 @attrs.define(eq=False)
@@ -113,6 +118,7 @@ class InboundMessage(Generic[RawT]):
         around_attempt: Returns a context manager that is entered around each attempt.
         as_foreign: Returns the message for a topic's decoder, if the adapter supports formats.
             For a CloudEvent, the result needs its ``attributes``.
+        checkpoint: The position after it, if the database holds it. Only built-in adapters set it.
     """
 
     raw: RawT
@@ -127,6 +133,7 @@ class InboundMessage(Generic[RawT]):
     rejection: Exception | None = None
     around_attempt: Callable[[], AbstractContextManager[object]] = nullcontext
     as_foreign: Callable[[], ForeignMessage] | None = None
+    checkpoint: "Checkpoint | None" = None
 
 
 class IIntake(Protocol):

@@ -6,9 +6,10 @@ dropped, so it can be run again after an interruption.
 """
 
 import contextlib
-import functools
 from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence
+
+import sqlalchemy as sa
 
 from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.application.capabilities import (
@@ -18,7 +19,7 @@ from pragmatic_ddd.application.capabilities import (
 )
 from pragmatic_ddd.application.diagnosis import counted
 from pragmatic_ddd.application.durable.intake import Intake
-from pragmatic_ddd.application.events.positions import keeps_events, unsubscribe
+from pragmatic_ddd.application.events.positions import keeps_events, positions_of, unsubscribe
 from pragmatic_ddd.application.inputs.arguments import offers
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.errors import (
@@ -34,9 +35,9 @@ from pragmatic_ddd_app.migration.former_routes import FormerRoute, FormerRoutes,
 from pragmatic_ddd_app.registry.subscriptions import Subscriptions
 from pragmatic_ddd_app.runtime.own_copies import OwnCopyFilter
 from pragmatic_ddd_app.wiring.outbox import Wiring
-from pragmatic_ddd_sqlalchemy.deliveries.progress import Progress
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
+from pragmatic_ddd_sqlalchemy.rows import utc
 
 _logger = get_logger(__name__)
 
@@ -76,7 +77,8 @@ class BrokerBacklog:
             has_missing_rows: Returns whether the outbox shows that more messages are to come.
 
         Raises:
-            ConfigurationError: Own events are dead letters on the broker.
+            ConfigurationError: Own events are dead letters on the broker, or the group has lost its
+                position.
             InfrastructureError: The broker or the database has failed.
         """
         try:
@@ -113,6 +115,8 @@ class BrokerBacklog:
         if storing is None:  # it cannot have had subscribers
             return
         topics = sorted({route.topic for route in self._routes.own})
+        for topic in topics:
+            self._check_position(topic)
         arrivals = Arrivals({route.name for route in self._routes.own})
         end = backlog_end(manager, topics, has_missing_rows)
         if end.is_empty:
@@ -139,7 +143,6 @@ class BrokerBacklog:
             setup.group,
             setup.config.lease,
             event_names=setup.event_names,
-            progress=Progress(setup.tables.deliveries),
         )
         own_copies = OwnCopyFilter(
             self._wiring.messaging.service.name,
@@ -152,10 +155,32 @@ class BrokerBacklog:
             with arrivals.storing(events):
                 return own_copies.submit(events)
 
-        covered_since = functools.partial(
-            deliveries.covered_since, retention=setup.config.retention
+        return Intake(deliveries, submit)
+
+    def _check_position(self, topic: str) -> None:
+        """Refuse to read a topic again, because the purged deliveries would be repeated."""
+        if (positions := positions_of(self._manager)) is None:
+            return
+        with positions.open(topic) as log:
+            if not log.has_messages() or log.committed():
+                return
+        setup = self._subscriptions.durable
+        deliveries = setup.tables.deliveries.c
+        last_arrival = sa.select(sa.func.max(deliveries.created_at)).where(
+            deliveries.consumer_group == setup.group, deliveries.topic == topic
         )
-        return Intake(deliveries, submit, covered_since)
+        # Without a time limit, because no index has the topic.
+        read_at = self._wiring.store.internals.transactions.read(
+            lambda connection: connection.scalar(last_arrival)
+        )
+        if read_at is not None:
+            problem = (
+                f"group {setup.group} last received from {topic} at "
+                f"{utc(read_at):%Y-%m-%d %H:%M:%S} UTC, but the broker has no position for it: use "
+                "the broker's tools to set one shortly before the last event that it had read, and "
+                "run the migration again"
+            )
+            raise ConfigurationError([problem])
 
     def _check_dead_letters(self) -> None:
         """Refuse while a dead letter could be redriven only to a topic that is not consumed."""

@@ -15,6 +15,7 @@ import attrs
 from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd.ports.consumer import ILanes
+from pragmatic_ddd.ports.positions import ICursors
 from pragmatic_ddd_rocketmq.messages import RETRY_PREFIX
 from pragmatic_ddd_rocketmq.pull.allocation import allocated_queues
 from pragmatic_ddd_rocketmq.pull.channel import Channel
@@ -37,6 +38,7 @@ _HEARTBEAT_SECONDS = 30.0
 _REBALANCE_SECONDS = 5.0  # also renews the locks
 _LOCK_POLL_SECONDS = 0.25  # the broker does not announce a released lock
 _HANDLER_POLL_SECONDS = 0.05
+_CURSOR_POLL_SECONDS = 0.05
 _RECONNECT_SECONDS = 0.5
 # A restarted broker has forgotten all locks. Their holders get this long to take them again.
 _RELOCK_SECONDS = 5.0
@@ -57,6 +59,7 @@ class BrokerReader:
         queue_counts: The number of readable queues, by topic and broker name. The source replaces
             it, and empties it when this broker has left the routes.
         may_have_restarted: Whether the broker may have just forgotten its locks.
+        cursors: Provides the positions, if an application's database holds them.
         state: Why the broker cannot be used.
         has_tried: Set when the first attempt to join has succeeded or failed.
         has_ended: Whether ``run`` has returned.
@@ -68,6 +71,7 @@ class BrokerReader:
     broker: Broker
     queue_counts: Mapping[str, Mapping[str, int]]
     may_have_restarted: bool
+    cursors: ICursors | None = None
     state: ErrorState = attrs.field(init=False)
     has_tried: threading.Event = attrs.field(factory=threading.Event, init=False, repr=False)
     has_ended: bool = attrs.field(default=False, init=False)
@@ -222,7 +226,11 @@ class BrokerReader:
         else:
             for queue in sorted(share - self._readers.keys()):
                 self._readers[queue] = QueueReader(
-                    group=self.member.group, queue=queue, lanes=self.lanes, wake=self.wake
+                    group=self.member.group,
+                    queue=queue,
+                    lanes=self.lanes,
+                    wake=self.wake,
+                    cursors=None if queue.topic.startswith(RETRY_PREFIX) else self.cursors,
                 )
             readers = list(self._readers.values())
         requested_at = time.monotonic()
@@ -261,12 +269,14 @@ class BrokerReader:
             queues = [reader.queue for reader in part if reader.finish(session)]
             session.unlock(queues)
             for queue in queues:
-                del self._readers[queue]
+                self._readers.pop(queue).distrust_lock()
                 self._rebalance_at = -math.inf  # it may be in the share again
 
     def _wait_seconds(self) -> float:
         if any(reader.is_leaving for reader in self._readers.values()):
             return _HANDLER_POLL_SECONDS
+        if any(reader.awaits_cursor for reader in self._readers.values()):
+            return _CURSOR_POLL_SECONDS
         return max(0.0, min(COMMIT_SECONDS, self._rebalance_at - time.monotonic()))
 
     def _exchange(self, session: GroupSession, wait_seconds: float) -> None:

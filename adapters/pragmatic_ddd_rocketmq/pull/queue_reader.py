@@ -8,6 +8,9 @@
 
 After any doubt about the lock, reading restarts at the broker's offset. Another member may have
 had the queue, or the broker may have lost its newest messages and reused their offsets.
+
+For an application, it restarts at the position in the database instead, once that has been compared
+with the queue. The broker's offset is then only a report, and a reset has no effect.
 """
 
 import math
@@ -19,6 +22,7 @@ import attrs
 
 from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.ports.consumer import ILanes, InboundMessage
+from pragmatic_ddd.ports.positions import Checkpoint, Cursor, ICursors
 from pragmatic_ddd_rocketmq.messages import pulled, without_terminator
 from pragmatic_ddd_rocketmq.pull.error_state import ErrorState
 from pragmatic_ddd_rocketmq.pull.session import (
@@ -29,12 +33,14 @@ from pragmatic_ddd_rocketmq.pull.session import (
 )
 from pragmatic_ddd_rocketmq_remoting.events import QueueName, ReceivedMessage, inbound
 from pragmatic_ddd_rocketmq_remoting.messages import StoredMessage, decode_messages
+from pragmatic_ddd_rocketmq_remoting.positions import partition_name, position_after
 from pragmatic_ddd_rocketmq_remoting.protocol import (
     NO_MESSAGES,
     RequestCode,
     Response,
     ResponseCode,
 )
+from pragmatic_ddd_rocketmq_remoting.queues import RESET_REMARK
 
 _logger = get_logger(__name__)
 
@@ -47,7 +53,6 @@ _RETRY_SECONDS = 1.0
 _FINAL_COMMIT_SECONDS = 3.0
 _PREFETCH_MESSAGES = 256
 _PREFETCH_BYTES = 1024 * 1024
-_RESET_REMARK = "OFFSET_RESET"
 _EXPIRY_REMARKS = frozenset(
     {"OFFSET_TOO_SMALL", "MESSAGE_WAS_REMOVING", "OFFSET_FOUND_NULL", "NO_MATCHED_MESSAGE"}
 )
@@ -122,6 +127,7 @@ class QueueReader:
         queue: The queue, which is also the name of its lane.
         lanes: Receives the messages.
         wake: Wakes the broker's thread.
+        cursors: Provides the position, if an application's database holds it.
         position: The progress, or ``None`` until the offset has been read under the lock.
         pull_id: The id of the open pull request, if any.
         is_leaving: Whether the queue is being handed over.
@@ -134,12 +140,14 @@ class QueueReader:
     queue: QueueName
     lanes: ILanes[PulledMessage]
     wake: Callable[[], None]
+    cursors: ICursors | None = None
     position: _Position | None = attrs.field(default=None, init=False)
     pull_id: int | None = attrs.field(default=None, init=False)
     is_leaving: bool = attrs.field(default=False, init=False)
     lock_wait_since: float | None = attrs.field(default=None, init=False)
     pull_state: ErrorState = attrs.field(init=False)
     offset_state: ErrorState = attrs.field(init=False)
+    _cursor: Cursor | None = attrs.field(default=None, init=False)
     _locked_until: float = attrs.field(default=-math.inf, init=False)
     _pull_at: float = attrs.field(default=-math.inf, init=False)
     _synchronized_at: float = attrs.field(default=-math.inf, init=False)
@@ -160,8 +168,16 @@ class QueueReader:
     @property
     def is_synchronization_due(self) -> bool:
         """Whether it is time to call ``synchronize``."""
+        cursor = self._cursor
+        if cursor is not None and (cursor.is_closed or (cursor.is_open and self.position is None)):
+            return self.is_locked
         interval = _RESET_CHECK_SECONDS if self._is_committed else COMMIT_SECONDS
         return self.is_locked and time.monotonic() >= self._synchronized_at + interval
+
+    @property
+    def awaits_cursor(self) -> bool:
+        """Whether its position is about to be loaded."""
+        return self._cursor is not None and not self._cursor.checked.is_set()
 
     @property
     def _is_committed(self) -> bool:
@@ -197,7 +213,7 @@ class QueueReader:
         """Make the last commit of a leaving queue, and return whether it may be unlocked."""
         if self.lanes.is_running(self.queue):
             return False
-        if self._is_committed or not self.is_locked:
+        if self._is_committed or not self.is_locked or (self.cursors and self.position is None):
             return True
         self.synchronize(session)
         if not self.offset_state.error:
@@ -211,13 +227,24 @@ class QueueReader:
 
     def reset(self, offset: int) -> None:
         """Continue at another offset, as soon as this member has the lock."""
+        if self.cursors is not None:
+            _logger.warning(
+                "consumer of %s ignores the broker's reset of %s, because the database holds its "
+                "position: use `pragmatic-ddd topics seek`",
+                self.group,
+                self.queue,
+            )
+            return
         self._reset_offset = offset
         self._discard_position()
 
     def synchronize(self, session: GroupSession) -> None:
         """Follow the broker's offset if it is new or was changed, and otherwise commit."""
         try:
-            self._synchronize(session)
+            if self.cursors is None:
+                self._follow_broker(session)
+            else:
+                self._follow_cursor(self.cursors, session)
         except RequestRejectedError as error:
             self.offset_state.report(error)
         else:
@@ -249,6 +276,9 @@ class QueueReader:
             self.pull_state.clear()
 
     def _discard_position(self) -> None:
+        if self._cursor is not None:
+            self._cursor.close()
+            self._cursor = None
         if self.position is not None:
             self.position = None
             self.lanes.revoke([self.queue])
@@ -256,7 +286,25 @@ class QueueReader:
         self._pull_at = -math.inf
         self._synchronized_at = -math.inf
 
-    def _synchronize(self, session: GroupSession) -> None:
+    def _follow_cursor(self, cursors: ICursors, session: GroupSession) -> None:
+        if self._cursor is not None and self._cursor.is_closed:
+            self._discard_position()
+        if not self.is_locked:
+            return
+        if self._cursor is None:
+            partition = partition_name(self.queue.broker, self.queue.number)
+            self._cursor = cursors.request(self.queue.topic, partition)
+        if self.position is None:
+            if self._cursor.is_open:
+                self._start_at(self._cursor.position.offset)
+            return
+        stored = session.stored_offset(self.queue)
+        if self._has_committed and stored != self._stored_offset:
+            self._discard_position()  # the topic may have been recreated
+        else:
+            self._commit(session, self._cursor.position.offset, stored)
+
+    def _follow_broker(self, session: GroupSession) -> None:
         if self._reset_offset is not None and self.is_locked:
             session.commit(self.queue, self._reset_offset)
             self._log_reset(self._reset_offset)
@@ -266,9 +314,11 @@ class QueueReader:
         stored = session.stored_offset(self.queue)
         if self.position is None:
             # Startup stored an offset for every queue that it found, so one without is new.
+            self._discard_position()
             self._start_at(stored or 0)
         elif stored is not None and stored != self._stored_offset:
             self._log_reset(stored)
+            self._discard_position()
             self._start_at(stored)
         elif stored is None and self._has_committed:
             _logger.error(
@@ -277,17 +327,19 @@ class QueueReader:
                 self.group,
                 self.queue,
             )
+            self._discard_position()
             self._start_at(0)
         elif self.is_locked:
-            offset = self.position.committable_offset
-            # RocketMQ 4 can report a missing offset as 0, and rejects resets until it has one.
-            if offset != stored or not self._has_committed:
-                session.commit(self.queue, offset)
-                self._stored_offset = offset
-                self._has_committed = True
+            self._commit(session, self.position.committable_offset, stored)
+
+    def _commit(self, session: GroupSession, offset: int, stored: int | None) -> None:
+        # RocketMQ 4 can report a missing offset as 0, and rejects resets until it has one.
+        if offset != stored or not self._has_committed:
+            session.commit(self.queue, offset)
+            self._stored_offset = offset
+            self._has_committed = True
 
     def _start_at(self, offset: int) -> None:
-        self._discard_position()
         self._stored_offset = offset
         self._has_committed = False
         self.position = _Position(_Progress(offset), _Progress(offset))
@@ -300,7 +352,7 @@ class QueueReader:
         if response.code != ResponseCode.SUCCESS and response.code not in NO_MESSAGES:
             raise RequestRejectedError(RequestCode.PULL_MESSAGE, response)
         next_offset = offset_in(response, "nextBeginOffset")
-        if response.code == ResponseCode.PULL_OFFSET_MOVED and response.remark == _RESET_REMARK:
+        if response.code == ResponseCode.PULL_OFFSET_MOVED and response.remark == RESET_REMARK:
             is_applied = self.position is not None and self.position.pulled == _Progress(
                 next_offset
             )
@@ -317,6 +369,9 @@ class QueueReader:
     def _add(self, position: _Position, stored_messages: list[StoredMessage]) -> None:
         batch: list[InboundMessage[PulledMessage]] = []
         for stored in stored_messages:
+            if stored.offset > position.pulled.offset and self._cursor is not None:
+                self._discard_position()  # the next cursor's check reports the gap
+                return
             if stored.offset > position.pulled.offset:
                 self._skip_expired(position, stored.offset)
             message = pulled(stored, self.queue)
@@ -325,15 +380,22 @@ class QueueReader:
             entry = inbound(without_terminator(message), raw, uncut=message)
             if entry.lane != self.queue:  # a message of the retry topic names its original topic
                 entry = attrs.evolve(entry, lane=self.queue)
+            if self._cursor is not None:
+                checkpoint = Checkpoint(self._cursor, position_after(stored))
+                entry = attrs.evolve(entry, checkpoint=checkpoint)
             batch.append(entry)
         self.lanes.add(batch)
 
     def _follow(self, position: _Position, response: Response, next_offset: int) -> None:
         """Process a response without messages."""
         offset = position.pulled.offset
-        if next_offset > offset and response.remark in _EXPIRY_REMARKS:
+        has_expired = next_offset > offset and response.remark in _EXPIRY_REMARKS
+        is_beyond_end = next_offset < offset and response.code == ResponseCode.PULL_OFFSET_MOVED
+        if self._cursor is not None and (has_expired or is_beyond_end):
+            self._discard_position()  # the next cursor's check reports the gap
+        elif has_expired:
             self._skip_expired(position, next_offset)
-        elif next_offset < offset and response.code == ResponseCode.PULL_OFFSET_MOVED:
+        elif is_beyond_end:
             _logger.error(
                 "consumer of %s: offset %d is beyond the end of %s, so the broker has lost "
                 "messages or the topic was recreated. Continuing at offset %d; to receive what was "

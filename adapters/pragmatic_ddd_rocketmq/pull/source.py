@@ -18,8 +18,8 @@ from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.application.background.process import reset_in_child
 from pragmatic_ddd.application.background.threads import start_thread
 from pragmatic_ddd.application.health import ComponentHealth, least_healthy
-from pragmatic_ddd.errors import SourceUnavailableError
 from pragmatic_ddd.ports.consumer import Failure, ILanes, InboundMessage
+from pragmatic_ddd.ports.positions import ICursors
 from pragmatic_ddd_rocketmq.errors import RocketMqStartError
 from pragmatic_ddd_rocketmq.messages import RETRY_PREFIX
 from pragmatic_ddd_rocketmq.pull.allocation import new_member_id
@@ -29,7 +29,6 @@ from pragmatic_ddd_rocketmq.pull.queue_reader import PulledMessage
 from pragmatic_ddd_rocketmq.pull.session import Member
 from pragmatic_ddd_rocketmq_remoting.client import Client, RemotingError, UnknownTopicError
 from pragmatic_ddd_rocketmq_remoting.events import ReceivedMessage
-from pragmatic_ddd_rocketmq_remoting.lost_offsets import OffsetCheck
 from pragmatic_ddd_rocketmq_remoting.offsets import store_initial_offsets
 from pragmatic_ddd_rocketmq_remoting.routes import Route
 
@@ -53,16 +52,14 @@ class PullSource:
         group: The consumer group.
         topics: The topics. They need not exist yet.
         write_dead_letter: Writes a dead letter, and returns when the broker has confirmed it.
-        check: Keeps it out of a group that has lost its offsets, if it serves an application.
+        cursors: Provides the positions, if an application's database holds them.
     """
 
     client: Client
     group: str
     topics: Sequence[str]
     write_dead_letter: Callable[[ReceivedMessage, Failure], None]
-    check: OffsetCheck | None = None
-    _may_join: bool = attrs.field(default=False, init=False)
-    _topics_to_place: set[str] = attrs.field(factory=set, init=False)
+    cursors: ICursors | None = None
     _member: Member = attrs.field(init=False)
     _lanes: ILanes[PulledMessage] = attrs.field(init=False, repr=False)
     _routes: dict[str, Route] = attrs.field(factory=dict, init=False)
@@ -91,12 +88,10 @@ class PullSource:
         """
         self._lanes = lanes
         self._look_up_routes()
-        self._topics_to_place = set(self.topics) & self._routes.keys()
-        for topic in sorted(set(self.topics) - self._topics_to_place):
-            _logger.info("%s starts without a route for topic %s, so %s", self.name, topic, _RISK)
         try:
-            with suppress(SourceUnavailableError):  # ``receive`` tries again, and reports it
-                self._join()
+            if self.cursors is None:
+                self._store_initial_offsets()
+            self._assign_brokers(may_have_restarted=False)
             self._wait_for_brokers()
             start_thread(f"{self.name}, routes", self._follow_routes)
         except BaseException:
@@ -105,10 +100,8 @@ class PullSource:
 
     def receive(self) -> None:
         """Apply the latest routes. The brokers' threads add the messages."""
-        if self._lanes.is_open and self._may_join:
+        if self._lanes.is_open:
             self._assign_brokers(may_have_restarted=True)
-        elif self._lanes.is_open:
-            self._join()
         self._lanes.wait_until(lambda: False, _RECEIVE_SECONDS)
 
     def wake(self) -> None:
@@ -149,8 +142,6 @@ class PullSource:
             return ComponentHealth.not_ready("a broker is unreachable")
         if not all(any(route.read_queues.values()) for route in routes):
             return ComponentHealth.not_ready("a topic has no readable queue")
-        if not self._may_join:
-            return ComponentHealth.not_ready("it has not joined its group")
         readers = list(self._readers.values())
         # This stays ready, because a rolling deploy stops the lock's holder only after that.
         awaited = sum(reader.awaited_queues for reader in readers)
@@ -158,28 +149,11 @@ class PullSource:
         states = [reader.check_health() for reader in readers]
         return least_healthy([ComponentHealth.ready(detail), *states])
 
-    def _join(self) -> None:
-        """Raise ``SourceUnavailableError`` instead if the group has lost its offsets."""
-        errors = []
-        new_topics = []
-        for topic in (topic for topic in self.topics if topic in self._routes):
-            try:
-                if self.check is not None:
-                    self.check.verify(topic)
-            except SourceUnavailableError as error:
-                errors.append(error)
-                continue
-            # That one starts at its first messages, because the end would skip unread events.
-            is_forgotten = self.check is not None and topic in self.check.forgotten
-            if topic in self._topics_to_place and not is_forgotten:
-                new_topics.append(topic)
-        # Before any wait, because a later end would skip the events that are published meanwhile.
-        store_initial_offsets(self.client, self.group, new_topics, risk=_RISK)
-        self._topics_to_place.difference_update(new_topics)
-        if errors:
-            raise errors[0]
-        self._assign_brokers(may_have_restarted=False)
-        self._may_join = True
+    def _store_initial_offsets(self) -> None:
+        for topic in sorted(set(self.topics) - self._routes.keys()):
+            _logger.info("%s starts without a route for topic %s, so %s", self.name, topic, _RISK)
+        topics = [topic for topic in self.topics if topic in self._routes]
+        store_initial_offsets(self.client, self.group, topics, risk=_RISK)
 
     def _wait_for_brokers(self) -> None:
         deadline = time.monotonic() + self.client.timeout_seconds
@@ -245,6 +219,7 @@ class PullSource:
                 broker=brokers[name],
                 queue_counts=queue_counts,
                 may_have_restarted=may_have_restarted,
+                cursors=self.cursors,
             )
             start_thread(f"{self.name}, broker {name}", reader.run)
             self._readers[name] = reader

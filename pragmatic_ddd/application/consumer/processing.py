@@ -38,7 +38,7 @@ from pragmatic_ddd.application.events.retries import (
 from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd.application.logs.log_fields import inbound_fields
 from pragmatic_ddd.errors import EventDeserializationError, SourceUnavailableError
-from pragmatic_ddd.ports.consumer import Failure, InboundMessage, RawT
+from pragmatic_ddd.ports.consumer import Failure, InboundMessage, RawT, ReceivedEvent
 
 ERROR_BACKOFF_SECONDS: Final = 1.0
 _MAX_REMEMBERED_LANES = 1000
@@ -152,7 +152,7 @@ class MessageProcessor:
                 the next of their lane in this process, they succeed without calling a subscriber.
         """
         for message in messages:
-            if message in expected_again:
+            if message in expected_again and self._may_skip_again(message):
                 was_dead_lettered = self.redeliveries.given_up(message.key) is not None
                 with self._lock:
                     of_lane = self._settled.setdefault(message.lane, {})
@@ -164,10 +164,14 @@ class MessageProcessor:
                     self._settled.get(message.lane, {}).pop(message.key, None)
             self.redeliveries.settled(message.key)
 
+    def _may_skip_again(self, message: InboundMessage[Any]) -> bool:
+        """If the database holds the position, only it knows whether a message is still stored."""
+        return message.checkpoint is None or self.redeliveries.given_up(message.key) is not None
+
     def _store(self, batch: Sequence[InboundMessage[Any]]) -> None:
         def store(events: Sequence[InboundMessage[Any]]) -> None:
             self.consumption.store(
-                (event.event_type, event.read, event.description) for event in events
+                (event.event_type, _reader_of(event), event.description) for event in events
             )
 
         self.consumption.handle_all(batch, store)
@@ -262,3 +266,10 @@ class MessageProcessor:
         logger = logging.LoggerAdapter(self.logger, inbound_fields(message, failure.attempts))
         report_dead_letter(logger, message.description, failure, group=self.consumption.group)
         return True
+
+
+def _reader_of(message: InboundMessage[Any]) -> Callable[[], ReceivedEvent]:
+    """Return the function that parses a message, and gives the event its checkpoint."""
+    if message.checkpoint is None:
+        return message.read
+    return lambda: attrs.evolve(message.read(), checkpoint=message.checkpoint)

@@ -1,0 +1,1 @@
+"""The positions of an application's consumer, which its database holds (ADR 0048)."""

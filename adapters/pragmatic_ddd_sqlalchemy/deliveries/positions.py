@@ -1,0 +1,154 @@
+"""Reads and writes a consumer group's positions, in the caller's transaction."""
+
+import secrets
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+import attrs
+import sqlalchemy as sa
+
+from pragmatic_ddd.ports.positions import Checkpoint, Cursor, Position
+from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables, position_table
+from pragmatic_ddd_sqlalchemy.rows import truncated
+from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
+
+_WHOLE_TOPIC: Final = ""
+
+
+class PositionChangedError(Exception):
+    """The database no longer has the position that a cursor continues. The cursor is now closed."""
+
+
+@attrs.frozen
+class StoredPosition:
+    """The row of one partition."""
+
+    position: Position
+    epoch: int
+    gap: str | None
+
+
+class PositionRows:
+    """The rows of one group. Thread-safe.
+
+    A position only moves forward within an epoch. It is written only if the database has not gone
+    back, as in a restore or a failover, because the deliveries in between would be missing.
+    """
+
+    def __init__(self, tables: DurableTables, group: str) -> None:
+        self.table = position_table(tables.deliveries.metadata, tables.deliveries.schema)
+        self.group = group
+        columns = self.table.c
+        self._of_group = columns.consumer_group == group
+        continues_cursor = sa.and_(
+            self._of_group,
+            columns.topic == sa.bindparam("of_topic"),
+            columns.partition_name == sa.bindparam("of_partition"),
+            columns.epoch == sa.bindparam("of_epoch"),
+            columns.next_offset >= sa.bindparam("known_offset"),
+        )
+        is_behind = columns.next_offset <= sa.bindparam("new_offset")
+        self._advance = sa.update(self.table).where(continues_cursor, is_behind)
+        self._find_later = sa.select(columns.next_offset).where(continues_cursor)
+
+    def read(self, connection: sa.Connection) -> dict[str, dict[str, StoredPosition]]:
+        """Return the rows by topic and partition. A topic that did not exist has no partitions."""
+        topics: dict[str, dict[str, StoredPosition]] = defaultdict(dict)
+        for row in connection.execute(sa.select(self.table).where(self._of_group)):
+            partitions = topics[row.topic]
+            if row.partition_name != _WHOLE_TOPIC:
+                position = Position(row.next_offset, row.last_message_id or "", row.last_message_ms)
+                partitions[row.partition_name] = StoredPosition(position, row.epoch, row.gap)
+        return dict(topics)
+
+    def add_topic(
+        self, connection: sa.Connection, topic: str, positions: Mapping[str, Position]
+    ) -> None:
+        """Record where the group starts in a topic, or raise ``IntegrityError`` if that is done."""
+        self.add(connection, topic, {_WHOLE_TOPIC: Position(0), **positions})
+
+    def add(self, connection: sa.Connection, topic: str, positions: Mapping[str, Position]) -> None:
+        """Insert the rows of partitions, or raise ``IntegrityError`` if one exists."""
+        rows = [
+            {
+                "consumer_group": self.group,
+                "topic": topic,
+                "partition_name": partition,
+                # Random, because a restored database would give out the same numbers again.
+                "epoch": secrets.randbits(62),
+                **_columns_of(positions[partition]),
+            }
+            for partition in sorted(positions)
+        ]
+        connection.execute(sa.insert(self.table), rows)
+
+    def replace(
+        self, connection: sa.Connection, topic: str, positions: Mapping[str, Position]
+    ) -> None:
+        """Set positions in a new epoch, which running consumers then follow, and end the gaps."""
+        columns = self.table.c
+        of_topic = sa.and_(self._of_group, columns.topic == topic)
+        replaced = columns.partition_name.in_([_WHOLE_TOPIC, *positions])
+        connection.execute(sa.delete(self.table).where(of_topic, replaced))
+        self.add_topic(connection, topic, positions)
+        connection.execute(sa.update(self.table).where(of_topic).values(gap=None))
+
+    def record_gap(
+        self, connection: sa.Connection, topic: str, partition: str, epoch: int, reason: str
+    ) -> None:
+        """Stop a topic, unless an operator has set the partition's position since it was read."""
+        columns = self.table.c
+        is_row = sa.and_(
+            self._of_group,
+            columns.topic == topic,
+            columns.partition_name == partition,
+            columns.epoch == epoch,
+        )
+        gap = truncated(reason, MAX_ERROR_LENGTH)
+        connection.execute(sa.update(self.table).where(is_row).values(gap=gap))
+
+    def advance(self, connection: sa.Connection, checkpoints: Iterable[Checkpoint]) -> None:
+        """Write each cursor's last position. After the commit, call ``note_stored``.
+
+        Raises:
+            PositionChangedError: The transaction must be rolled back.
+        """
+        latest = {checkpoint.cursor: checkpoint.position for checkpoint in checkpoints}
+        # In one order, because two transactions can have the same rows during a rebalance.
+        for cursor in sorted(latest, key=lambda cursor: (cursor.topic, cursor.partition)):
+            if not self._write(connection, cursor, latest[cursor]):
+                cursor.close()
+                raise PositionChangedError(cursor.topic, cursor.partition)
+
+    def note_stored(self, checkpoints: Iterable[Checkpoint]) -> None:
+        """Tell the cursors that ``advance`` has been committed."""
+        for checkpoint in checkpoints:
+            cursor = checkpoint.cursor
+            cursor.stored_offset = max(cursor.stored_offset, checkpoint.position.offset)
+
+    def _write(self, connection: sa.Connection, cursor: Cursor, position: Position) -> bool:
+        key = {
+            "of_topic": cursor.topic,
+            "of_partition": cursor.partition,
+            "of_epoch": cursor.epoch,
+            "known_offset": cursor.stored_offset,
+        }
+        values = {**key, "new_offset": position.offset, **_columns_of(position)}
+        if connection.execute(self._advance, values).rowcount:
+            return True
+        # The partition's previous reader may have stored more. Its deliveries drop the duplicates.
+        return connection.scalar(self._find_later, key) is not None
+
+
+def gaps_in(partitions: Mapping[str, StoredPosition]) -> list[str]:
+    """Return the recorded gaps of a topic."""
+    return [row.gap for _, row in sorted(partitions.items()) if row.gap is not None]
+
+
+def _columns_of(position: Position) -> dict[str, object]:
+    return {
+        "next_offset": position.offset,
+        "last_message_id": position.last_id or None,
+        "last_message_ms": position.last_ms,
+    }
