@@ -9,6 +9,7 @@ import typer
 
 from pragmatic_ddd.application.topic_setup import SetupStatus
 from pragmatic_ddd_cli import options
+from pragmatic_ddd_cli.seek import seek
 from pragmatic_ddd_cli.targets import APP_VARIABLE, required_application
 from pragmatic_ddd_cli.terminal import (
     FAILURE,
@@ -20,7 +21,7 @@ from pragmatic_ddd_cli.terminal import (
     print_table,
 )
 
-cli = typer.Typer(help="Create the topics and consumer groups of an application.")
+cli = typer.Typer(help="Create an application's topics, and set its position in them.")
 
 
 class StartFrom(enum.StrEnum):
@@ -136,3 +137,6 @@ def create(
             f"If you expected RocketMQ or Kafka, check its broker argument"
         )
     return SUCCESS if is_ok else FAILURE
+
+
+cli.command()(seek)

@@ -1,4 +1,4 @@
-"""Stores where a new consumer group starts, for ``topics create --from``.
+"""Stores where a new consumer group starts, for ``topics seek`` with gRPC.
 
 The broker keeps one position for each group and queue, from which all three clients continue.
 

@@ -1,4 +1,4 @@
-"""The options and results of ``pragmatic-ddd topics create``, which broker adapters implement."""
+"""The options and results of ``pragmatic-ddd topics``, which broker adapters implement."""
 
 import enum
 from collections.abc import Iterable
@@ -9,7 +9,7 @@ from attrs import validators
 
 from pragmatic_ddd.application.inputs.arguments import between, check_non_blank, of_type, safe_repr
 
-__all__ = ["SetupResult", "SetupStatus", "TopicOptions"]
+__all__ = ["PositionChange", "SeekResult", "SetupResult", "SetupStatus", "TopicOptions"]
 
 
 def _broker_names(names: Iterable[str]) -> tuple[str, ...]:
@@ -36,8 +36,8 @@ class TopicOptions:
         replication: Kafka's replication factor. The default is the cluster's.
         broker_names: The RocketMQ brokers that hold new topics. Required if there are several
             brokers. A topic on more than one is pinned.
-        start_from: Where a RocketMQ group begins in the topics that are new to it: ``"now"`` skips
-            the earlier events, and ``"start"`` delivers them. By default, the broker decides.
+        start_from: Only for ``set_start_positions``. Where a group begins in the topics that are
+            new to it: ``"now"`` skips the earlier events, and ``"start"`` delivers them.
         dry_run: Whether to report without creating anything.
     """
 
@@ -96,3 +96,36 @@ class FaultyTopic(SetupResult):
 
     description: str = attrs.field(repr=False)
     blocks_reading: bool = attrs.field(default=False, repr=False)
+
+
+@attrs.frozen(kw_only=True)
+class PositionChange:
+    """What ``topics seek`` does in one partition.
+
+    Attributes:
+        partition: A Kafka partition's number, a Redis stream, or a RocketMQ broker and queue.
+        old_offset: The offset of the next message before the change, if there was a position. On
+            Redis, an offset counts the entries that were added to the stream before it.
+        new_offset: That after the change.
+        gap: The gap that the change ends, if one is known.
+    """
+
+    partition: str
+    old_offset: int | None
+    new_offset: int
+    gap: str | None
+
+
+@attrs.frozen
+class SeekResult:
+    """The result of ``topics seek``.
+
+    Attributes:
+        group: The consumer group.
+        partitions: The changed partitions. After ``"after-gap"``, it is empty if there was no gap.
+        detail: What the broker did, if it keeps the position itself. ``partitions`` is then empty.
+    """
+
+    group: str
+    partitions: tuple[PositionChange, ...]
+    detail: str = ""
