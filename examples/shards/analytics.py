@@ -18,7 +18,7 @@ activity = sa.Table(
 router = Router()
 
 
-@router.subscriber("activity", topic=settings.SHOP)
+@router.subscriber("activity", topic=settings.SHOP, start="earliest")
 def record(event: ItemAdded | CartAbandoned, session: orm.Session) -> None:
     action = f"added {event.item}" if isinstance(event, ItemAdded) else "abandoned"
     session.execute(activity.insert(), {"cart_id": event.aggregate_id, "action": action})

@@ -10,7 +10,7 @@ def main() -> None:
     for app, metadata in services:
         metadata.create_all(app.engine)
         app.engine.dispose()
-        for result in app.create_topics(start_from="start"):
+        for result in app.create_topics():
             if result.status is SetupStatus.FAILED:
                 raise SystemExit(f"cannot create the {result.kind} {result.name}: {result.detail}")
 

@@ -21,6 +21,7 @@ from examples.checkout.settings import Settings
 from tests.support import script, servers
 from tests.support.brokers.catalogue import broker
 from tests.support.databases import start_in_wal_mode
+from tests.support.waiting import eventually
 
 TIMEOUT_SECONDS = 90
 EVERY_BROKER = [
@@ -33,7 +34,8 @@ EVERY_BROKER = [
     pytest.param("rabbitmq", marks=[pytest.mark.service("rabbitmq"), pytest.mark.slow]),
     pytest.param("redis", marks=pytest.mark.service("redis")),
 ]
-_SERVICES = ("orders", "payments", "shipping")
+_SERVICES = ("payments", "shipping", "orders")  # in the order of their starts
+_WITH_POSITIONS = ("kafka", "redis", "rocketmq")
 _URLS: dict[str, Callable[[], str]] = {
     "rocketmq": lambda: f"rocketmq://{servers.rocketmq_name_server()}",
     "rocketmq_grpc": lambda: f"rocketmq+grpc://{servers.rocketmq_grpc_endpoint()}",
@@ -45,7 +47,7 @@ _URLS: dict[str, Callable[[], str]] = {
 
 @pytest.mark.parametrize("name", [*EVERY_BROKER, pytest.param(None, marks=pytest.mark.slow)])
 def test_paid_orders_are_shipped(name: str | None, tmp_path: Path) -> None:
-    """Write orders until one has passed every service: a new group may skip the first events."""
+    """Write orders until one has passed every service: a new queue may miss the first events."""
     topic = f"shop-{secrets.token_hex(4)}"  # without the events and queues of earlier runs
     shared = os.environ | {"SHOP_TOPIC": topic, "ROCKETMQ_CLIENT_LOG_DIR": str(tmp_path)}
     if (library := servers.rocketmq_library()) is not None:
@@ -61,6 +63,10 @@ def test_paid_orders_are_shipped(name: str | None, tmp_path: Path) -> None:
     def shipped() -> set[str]:
         return values(files["orders"], "SELECT order_id FROM order_list WHERE status = 'shipped'")
 
+    def others_have_started() -> bool:
+        query = "SELECT topic FROM durable_position"
+        return all(values(files[service], query) for service in ("payments", "shipping"))
+
     with ExitStack() as stack:
         processes = []
         for service, file in files.items():
@@ -69,6 +75,8 @@ def test_paid_orders_are_shipped(name: str | None, tmp_path: Path) -> None:
             metadata.create_all(engine)
             url = f"sqlite+aiosqlite:///{file}?timeout=30"  # for locks on a loaded machine
             own = {"SHOP_SERVICE": service, "SHOP_DATABASE_URL": url}
+            if service == "orders" and name in _WITH_POSITIONS:  # their starts need an empty topic
+                eventually(others_have_started, seconds=TIMEOUT_SECONDS)
             process = running(command_for(service, name), shared | own, tmp_path / f"{service}.log")
             processes.append(stack.enter_context(process))
         deadline = time.monotonic() + TIMEOUT_SECONDS

@@ -23,6 +23,7 @@ from tests.acceptance.e2e.checkout.audit import EXERCISED, TIMEOUT, VIOLATIONS, 
 from tests.support.brokers.catalogue import broker
 from tests.support.databases import own_database
 from tests.support.script import ROOT
+from tests.support.waiting import wait_for
 
 ORDERS = 1_000
 
@@ -93,6 +94,11 @@ class Service:
     def start(self) -> None:
         self._process = self._serve(self.port)
 
+    def is_listening(self) -> bool:
+        """Return whether the service has started, because uvicorn opens its port only then."""
+        with socket.socket() as client:
+            return client.connect_ex(("127.0.0.1", self.port)) == 0
+
     def close(self) -> None:
         status = self._survivor.poll()
         self._survivor.kill()
@@ -151,6 +157,8 @@ def run_checkout(
             url = stack.enter_context(own_database("postgresql", folder))
             services[name] = Service(name, url, topic, folder, installation)
             stack.callback(services[name].close)
+        for name, service in services.items():  # a first start needs an empty topic
+            wait_for(service.is_listening, _DEADLINE_SECONDS, f"the start of {name}")
         plans = asyncio.run(_shop(services, orders, kill_rounds))
         engines = {name: service.engine for name, service in services.items()}
         deadline, last = time.monotonic() + _DEADLINE_SECONDS, None

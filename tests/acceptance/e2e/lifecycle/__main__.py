@@ -9,7 +9,7 @@ from tests.acceptance.e2e.lifecycle.commands import Command
 from tests.acceptance.e2e.lifecycle.run import run_lifecycle
 from tests.acceptance.e2e.lifecycle.steps import STEPS
 
-_OMITTABLE = ("remove", "remove_event_type", "rename", "move", "rewind")
+_OMITTABLE = ("remove", "remove_event_type", "rename", "move")
 
 
 def main() -> int:

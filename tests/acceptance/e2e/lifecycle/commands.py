@@ -29,10 +29,6 @@ class Command(enum.Enum):
     MOVE = _BROKER, "pragmatic-ddd move-outbox --app shop:app"
     RESTORE = _RESTORE, "pg_restore --exit-on-error --dbname billing_restored billing.dump"
     ANALYZE = _RESTORE, "psql billing_restored -c 'ANALYZE'"
-    REWIND = (
-        _RESTORE,
-        "mqadmin resetOffsetByTime -n name-server:9876 -g billing -t shop-events -s 1773456600000",
-    )
     RUN_WITHOUT_SAGA = _RESTORE, "pragmatic-ddd run --except-subscriber SAGA"
 
     def __init__(self, guide: str, text: str) -> None:

@@ -13,7 +13,6 @@ import httpx
 from tests.acceptance.e2e.lifecycle.commands import Command
 from tests.acceptance.e2e.lifecycle.model import Release
 from tests.services import program
-from tests.services.rocketmq_cluster import run_mqadmin
 from tests.support.script import ROOT, child_environment
 
 _MODULE = "tests.acceptance.e2e.lifecycle.service"
@@ -45,9 +44,7 @@ class Deployment:
         if command is self._omitted:
             return
         words = command.words({"shop:app": _APP, "shop.app:app": _APP, **(names or {})})
-        if words[0] == "mqadmin":
-            self._log(words, run_mqadmin(self._folder / "mqadmin", words[1:]))
-        elif words[1] == "run":
+        if words[1] == "run":
             self.start(words, processes=1)
         else:
             self.execute(*words)

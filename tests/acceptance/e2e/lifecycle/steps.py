@@ -7,12 +7,9 @@ from collections.abc import Callable
 from tests.acceptance.e2e.lifecycle import audit
 from tests.acceptance.e2e.lifecycle.commands import Command
 from tests.acceptance.e2e.lifecycle.scenario import Scenario, url_of
-from tests.support import servers
-from tests.support.brokers.topics import group_of
 
 _CAUGHT_UP_SECONDS = 10
 _REMOVAL_WAIT_SECONDS = 30
-_REWIND_MARGIN_SECONDS = 600
 
 
 def _roll_back(scenario: Scenario) -> None:
@@ -88,7 +85,6 @@ def _restore(scenario: Scenario) -> None:
         scenario.start_short_checkout(outcome="overdue")
         # It is paid in time but after the backup, so the restored timeout is overdue.
         key = scenario.start_short_checkout(outcome="paid")
-        rewind_to = time.time() - _REWIND_MARGIN_SECONDS
         deployment.execute("pg_dump", "-Fc", "-f", dump, url_of(scenario.engine, "postgresql"))
         traffic.pay(key)
         scenario.repair()
@@ -100,16 +96,11 @@ def _restore(scenario: Scenario) -> None:
         names = {
             "billing_restored": url_of(scenario.engine, "postgresql"),
             "billing.dump": dump,
-            "name-server:9876": servers.rocketmq_name_server(),
-            "billing": group_of(scenario.topic),
-            "shop-events": scenario.topic,
-            "1773456600000": str(int(rewind_to * 1000)),
             "SAGA": deployment.release.saga_name,
         }
         deployment.follow(Command.RESTORE, names)
         deployment.follow(Command.ANALYZE, names)
         scenario.record_work_in_flight()
-        deployment.follow(Command.REWIND, names)
         deployment.follow(Command.DOCTOR)
         deployment.follow(Command.RUN_WITHOUT_SAGA, names)
         deployment.wait(lambda: _has_caught_up(scenario), "the group to catch up")

@@ -115,7 +115,10 @@ class Service:
             roles="write",  # a worker passes its own when it starts
         )
         if not self.is_partner:
-            subscribe = app.subscriber("journal", topic=self.topic, batch_size=_BATCH_SIZE)
+            # The writers do not wait for the workers' first start.
+            subscribe = app.subscriber(
+                "journal", topic=self.topic, start="earliest", batch_size=_BATCH_SIZE
+            )
             subscribe(_append_async if is_async else _append)
         return app
 

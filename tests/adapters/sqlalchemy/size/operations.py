@@ -110,7 +110,6 @@ SCANS = {
         "subscribers move",
     ],
     "The check of a read model's history": ["doctor"],
-    "The check for a lost position": ["run"],
     "A claim of outbox rows": BLOCKED_OUTBOX_ROWS,
 }
 
