@@ -8,6 +8,7 @@ from pragmatic_ddd.application.payloads import body_of
 from pragmatic_ddd.domain import Job
 from pragmatic_ddd.errors import PragmaticError
 from pragmatic_ddd.ports.events import Receipt
+from pragmatic_ddd.ports.message_headers import STORED_FOR
 from pragmatic_ddd.ports.metrics import IEventMetrics
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd.ports.serialization import IEventSerializer
@@ -31,8 +32,11 @@ class UnroutableEvents:
                 event = serializer.deserialize(
                     body_of(message), event_type=name, event_version=message.event_version
                 )
-            except PragmaticError:  # a newer release wrote it, so only its row shows what it is
-                return message.aggregate_type in (name, TICK_AGGREGATE_TYPE)
+            except PragmaticError:  # a newer release wrote it
+                # A saga's command has a row like an event's, so an application leaves it to a
+                # sender that knows its class.
+                is_of_application = STORED_FOR in message.headers
+                return is_of_application or message.aggregate_type in (name, TICK_AGGREGATE_TYPE)
             self._is_job[name] = isinstance(event, Job)
         return self._is_job[name]
 

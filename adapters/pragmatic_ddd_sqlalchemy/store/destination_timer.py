@@ -55,7 +55,7 @@ class DestinationTimer:
             return None
         # The timer of a broker names no group, so take the one that has these subscribers.
         rows = connection.execute(sa.select(*self._subscriptions.c["consumer_group", "subscriber"]))
-        groups = {group for group, each in rows if group == own.group or each in subscribers}
+        groups = {group for group, name in rows if group == own.group or name in subscribers}
         group = groups.pop() if len(groups) == 1 else own.group
         return _translated(name, Destination(own.name, group))
 

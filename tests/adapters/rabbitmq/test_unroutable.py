@@ -7,6 +7,7 @@ import pytest
 
 from pragmatic_ddd import Job
 from pragmatic_ddd.errors import EventPublishError, PartitionUnavailableError
+from pragmatic_ddd.ports.message_headers import STORED_FOR
 from pragmatic_ddd.ports.timers import TICK_AGGREGATE_TYPE
 from pragmatic_ddd_app import enqueue
 from pragmatic_ddd_local import CountingMetrics
@@ -64,9 +65,16 @@ def test_a_command_waits_for_its_queue_without_using_attempts(space, tmp_path):
     assert len(space.client.messages(queue)) == 1
 
 
-@pytest.mark.parametrize("aggregate_type", ["newer.charge", TICK_AGGREGATE_TYPE])
-def test_a_command_that_the_sender_does_not_know_waits_too(space, aggregate_type):
-    message = a_stored_event(event_type="newer.charge", aggregate_type=aggregate_type)
+@pytest.mark.parametrize(
+    "row",
+    [
+        {"aggregate_type": "newer.charge"},
+        {"aggregate_type": TICK_AGGREGATE_TYPE},
+        {"aggregate_type": "shop.checkout-saga", "headers": {STORED_FOR: "shop shop"}},
+    ],
+)
+def test_a_command_that_the_sender_does_not_know_waits_too(space, row):
+    message = a_stored_event(event_type="newer.charge", **row)
 
     with an_event_manager(space.exchange) as events:
         (result,) = events.publish_many([message])
