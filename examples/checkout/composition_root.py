@@ -25,8 +25,8 @@ def create_app(settings: Settings | None = None) -> Application[AsyncEngine]:
     pool = {} if has_one_writer else {"pool_size": 12}  # eight handlers, and some requests
     routers = {
         "orders": subscribers.router,  # for its own events, which need no topic
-        "payments": payments.create_router(settings.topic),
-        "shipping": shipping.create_router(settings.topic),
+        "payments": payments.create_router(settings.topic, settings.start),
+        "shipping": shipping.create_router(settings.topic, settings.start),
     }
     app = Application.service(
         settings.application_name,
@@ -48,6 +48,7 @@ def create_app(settings: Settings | None = None) -> Application[AsyncEngine]:
         app.saga(
             domain.Checkout,
             topic=dict.fromkeys(replies, settings.topic),  # its other events are the service's own
+            start=settings.start,
             concurrency=1 if has_one_writer else 4,
         )
     return app

@@ -7,6 +7,7 @@ CANCELLED ─receive──▶ REFUNDED
 
 import enum
 from decimal import Decimal
+from typing import Literal
 
 import sqlalchemy as sa
 from sqlalchemy.orm import Mapped, mapped_column
@@ -77,10 +78,10 @@ async def cancel_payment(event: CheckoutFailed, work: AsyncUnitOfWork) -> None:
     payment.cancel()
 
 
-def create_router(topic: str) -> Router:
+def create_router(topic: str, start: Literal["earliest"] | None) -> Router:
     """Subscribe to the orders service's events, which arrive on this topic."""
     router = Router()
     # Both handlers have one name, so that a checkout's failure cannot overtake its request.
-    router.subscriber("payments", topic=topic)(open_payment)
-    router.subscriber("payments", topic=topic)(cancel_payment)
+    router.subscriber("payments", topic=topic, start=start)(open_payment)
+    router.subscriber("payments", topic=topic, start=start)(cancel_payment)
     return router

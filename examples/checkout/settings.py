@@ -1,7 +1,7 @@
 """Deployment settings, read from the SHOP_* environment variables that README.md lists."""
 
 import datetime as dt
-from typing import Self
+from typing import Literal, Self
 
 import attrs
 
@@ -35,6 +35,12 @@ class Settings:
         """The name, which is also the consumer group."""
         # Without a broker, the services share one outbox, so they are one application.
         return f"{self.topic}-{self.service}" if self.broker_url else "shop"
+
+    @property
+    def start(self) -> Literal["earliest"] | None:
+        """Where a new service begins to read, if its broker lets it choose."""
+        has_choice = not (self.broker_url or "").startswith(("amqp", "rocketmq+grpc"))
+        return "earliest" if has_choice else None
 
     def runs(self, service: str) -> bool:
         return self.service in ("all", service)

@@ -1,5 +1,7 @@
 """The shipping service. Its carrier delivers everywhere except to PO boxes."""
 
+from typing import Literal
+
 import sqlalchemy as sa
 from sqlalchemy.orm import Mapped, mapped_column
 
@@ -30,8 +32,8 @@ async def ship(event: ShipmentRequested, work: AsyncUnitOfWork) -> None:
     work.add(shipment)
 
 
-def create_router(topic: str) -> Router:
+def create_router(topic: str, start: Literal["earliest"] | None) -> Router:
     """Subscribe to the orders service's requests, which arrive on this topic."""
     router = Router()
-    router.subscriber("shipping", topic=topic)(ship)
+    router.subscriber("shipping", topic=topic, start=start)(ship)
     return router
