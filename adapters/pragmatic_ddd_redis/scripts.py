@@ -161,16 +161,27 @@ return {entries, (is_moved or #entries > 0) and describe(stream, id)}
 )
 
 DEAD_LETTER: Final = """
--- KEYS: lease, stream, dead letters. ARGV: token, group, id, then names and values.
+-- KEYS: lease, stream, dead letters. ARGV: token, group, id, the name of a field to copy from the
+-- entry or '', then names and values.
 -- Adds a dead letter and acknowledges the entry. Returns the dead letter's id, '' if this was
--- already done, or nil without the lease. XADD comes first, so a failure leaves the entry pending.
--- The dead letter is written even if the stream or the group was deleted.
+-- already done, 0 if the field cannot be copied, or nil without the lease. XADD comes first, so a
+-- failure leaves the entry pending. It is written even if the stream or the group was deleted.
 if redis.call('GET', KEYS[1]) ~= ARGV[1] then return false end
 local pending = redis.pcall('XPENDING', KEYS[2], ARGV[2], ARGV[3], ARGV[3], 1)
 if pending.err and not string.find(pending.err, 'NOGROUP') then return pending end
 if not pending.err and #pending == 0 then return '' end
 local fields = {}
-for place = 4, #ARGV do fields[place - 3] = ARGV[place] end
+for place = 5, #ARGV do fields[place - 4] = ARGV[place] end
+if ARGV[4] ~= '' then
+  local entry = not pending.err and redis.call('XRANGE', KEYS[2], ARGV[3], ARGV[3])[1]
+  local value
+  for place = 1, entry and #entry[2] or 0, 2 do
+    if entry[2][place] == ARGV[4] then value = entry[2][place + 1] end
+  end
+  if not value then return 0 end
+  table.insert(fields, ARGV[4])
+  table.insert(fields, value)
+end
 local letter = redis.call('XADD', KEYS[3], '*', unpack(fields))
 redis.call('XACK', KEYS[2], ARGV[2], ARGV[3])
 return letter
