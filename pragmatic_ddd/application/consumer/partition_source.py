@@ -11,17 +11,23 @@ from typing import Final, Protocol
 
 import attrs
 
+from pragmatic_ddd._plain_text import escape_controls, short_repr, shortened
 from pragmatic_ddd.application.consumer.adapter_connection import (
     AdapterConnection,
     ConnectionLostError,
     NotConnectedError,
 )
-from pragmatic_ddd.application.consumer.wire_message import WireMessage, attributes_in, header_value
+from pragmatic_ddd.application.consumer.wire_message import (
+    WireMessage,
+    attributes_in,
+    header_value,
+    undecodable_header,
+)
 from pragmatic_ddd.application.events import wire_format as wire
 from pragmatic_ddd.application.events.dead_letter_headers import dead_letter_headers
 from pragmatic_ddd.application.events.formats import restored
 from pragmatic_ddd.application.inputs.arguments import safe_repr
-from pragmatic_ddd.errors import SourceUnavailableError
+from pragmatic_ddd.errors import EventDeserializationError, SourceUnavailableError
 from pragmatic_ddd.ports.consumer import Failure, ILanes, InboundMessage
 from pragmatic_ddd.ports.foreign_message import ForeignMessage
 
@@ -201,16 +207,24 @@ class PartitionSource:
         message = received.message
         attributes = attributes_in(message.headers)
         label = message.id or attributes.get(wire.ID)
-        where = f"message {label or 'without an id'} of {self.topic}/{self.partition}"
+        name = escape_controls(shortened(label)) if label else "without an id"
+        where = f"message {name} of {self.topic}/{self.partition}"
+        event_type = attributes.get(wire.TYPE, "")
+        rejection = None
+        if (header := undecodable_header(message.headers)) is not None:
+            field = f"headers[{short_repr(header)}]"
+            reason = f"{where}: expected percent-encoded UTF-8"
+            rejection = EventDeserializationError(event_type, field, reason)
         # The engine skips a message whose key it has just handled. The content keeps that safe
         # with an adapter whose ids are not unique. Without an id, equal content proves nothing.
         content = zlib.crc32(message.body, zlib.crc32(ascii(sorted(attributes.items())).encode()))
         return InboundMessage(
             raw=received,
-            key=f"{where} {content if label else uuid.uuid4()}",
+            key=f"{label} {self.name} {content if label else uuid.uuid4()}",
             lane=self.name,
             description=where,
-            event_type=attributes.get(wire.TYPE, ""),
+            event_type=event_type,
+            rejection=rejection,
             read=functools.partial(
                 wire.received_event,
                 attributes,

@@ -4,6 +4,7 @@ The headers follow the CloudEvents bindings for HTTP and NATS: each attribute ha
 ``ce-``, and a percent-encoded value. No text of a user can then end a header or add another.
 """
 
+import re
 import string
 from collections.abc import Mapping
 from typing import Any, Final
@@ -15,6 +16,8 @@ from pragmatic_ddd.application.inputs.arguments import of_type
 
 _PREFIX: Final = "ce-"
 _UNESCAPED: Final = string.punctuation.replace('"', "").replace("%", "")
+_QUOTED_STRING: Final = re.compile(r'"((?:[^"\\]|\\.)*+)"')
+_QUOTED_PAIR: Final = re.compile(r"\\(.)")
 
 
 @attrs.frozen
@@ -49,7 +52,27 @@ def headers_of(attributes: Mapping[str, str]) -> dict[str, str]:
 def attributes_in(headers: Mapping[str, str]) -> dict[str, str]:
     """Return the CloudEvents attributes among the headers. Some brokers change a name's case."""
     return {
-        name.lower().removeprefix(_PREFIX): unquote(value)
+        name.lower().removeprefix(_PREFIX): unquote(_without_quotes(value))
         for name, value in headers.items()
         if name.lower().startswith(_PREFIX)
     }
+
+
+def undecodable_header(headers: Mapping[str, str]) -> str | None:
+    """Return the name of an attribute's header whose percent-encoded bytes are not UTF-8.
+
+    ``attributes_in`` replaces such bytes, so two different ids would become equal.
+    """
+    for name, value in headers.items():
+        if "%" in value and name.lower().startswith(_PREFIX):
+            try:
+                unquote(_without_quotes(value), errors="strict")
+            except UnicodeDecodeError:
+                return name
+    return None
+
+
+def _without_quotes(value: str) -> str:
+    """Unescape a double-quoted string of RFC 7230, which the bindings allow a sender to use."""
+    quoted = _QUOTED_STRING.fullmatch(value)
+    return value if quoted is None else _QUOTED_PAIR.sub(r"\1", quoted[1])

@@ -21,6 +21,14 @@ def test_only_prefixed_headers_are_attributes_in_any_case():
     assert attributes_in({"Ce-Id": "e-1", "type": "invoice"}) == {"id": "e-1"}
 
 
+@pytest.mark.parametrize(
+    ("value", "text"),
+    [('"order 1"', "order 1"), (r'"a\"b\\%41"', 'a"b\\A'), ("%221%22", '"1"'), ('"a"b"', '"a"b"')],
+)
+def test_a_quoted_string_is_unescaped_before_it_is_percent_decoded(value, text):
+    assert attributes_in({"ce-subject": value}) == {"subject": text}
+
+
 def test_a_body_that_a_client_has_decoded_is_rejected():
     with pytest.raises(TypeError, match="body"):
         WireMessage({}, "text")
