@@ -9,13 +9,20 @@ import logging
 from nats import errors
 from nats.aio.client import Client
 from nats.js import JetStreamContext
-from nats.js.api import ConsumerConfig
-from nats.js.errors import NotFoundError, ServiceUnavailableError
+from nats.js.api import ConsumerConfig, StreamConfig
+from nats.js.errors import (
+    APIError,
+    NoStreamResponseError,
+    NotFoundError,
+    ServiceUnavailableError,
+)
 
 from pragmatic_ddd import IEventSerializer
 from pragmatic_ddd.application.consumer import BrokerAdapter, BrokerAdapterConfig, WireMessage
 
 logger = logging.getLogger(__name__)
+
+NOT_CLUSTERED = 10074  # the error code of a single server that is asked for replicas
 
 
 async def log_error(error: Exception) -> None:
@@ -28,11 +35,15 @@ class NatsEventManager(BrokerAdapter):
         errors.ConnectionClosedError,
         errors.StaleConnectionError,
         ServiceUnavailableError,  # JetStream is full, or has no leader
+        NoStreamResponseError,  # the stream's server is down, or the stream does not exist yet
     )
 
     def __init__(self, serializer: IEventSerializer, url: str) -> None:
-        # By default, NATS accepts 1 MiB for the body and the headers together.
-        super().__init__(serializer, BrokerAdapterConfig(partitions=4, largest_body_bytes=900_000))
+        # By default, NATS accepts 1 MiB in all, of which the headers can have 64 KiB.
+        config = BrokerAdapterConfig(
+            partitions=4, largest_body_bytes=900_000, largest_header_bytes=58_000
+        )
+        super().__init__(serializer, config)
         self.url = url
 
     async def connect(self) -> None:
@@ -63,9 +74,13 @@ class NatsEventManager(BrokerAdapter):
         # One unacknowledged message at a time keeps the order among several workers. If its worker
         # dies, another one receives it after ack_wait seconds.
         in_order = ConsumerConfig(max_ack_pending=1, ack_wait=5)
-        self.subscriptions[topic, partition] = await self.jetstream.pull_subscribe(
+        subscription = await self.jetstream.pull_subscribe(
             f"{topic}.{partition}", durable=f"{group}-{partition}", stream=topic, config=in_order
         )
+        existing = (await subscription.consumer_info()).config
+        if existing.max_ack_pending != 1:  # the client configures only a new consumer
+            await self.jetstream.add_consumer(topic, existing, max_ack_pending=1)
+        self.subscriptions[topic, partition] = subscription
 
     async def receive(self, topic: str, partition: int, group: str) -> list[WireMessage]:  # noqa: ARG002
         subscription = self.subscriptions[topic, partition]
@@ -94,4 +109,11 @@ class NatsEventManager(BrokerAdapter):
         return True
 
     async def create_topic(self, topic: str) -> None:
-        await self.jetstream.add_stream(name=topic, subjects=[f"{topic}.*"])
+        # The stream grows until you give it a max_age, which also deletes unread messages.
+        stream = StreamConfig(name=topic, subjects=[f"{topic}.*"])
+        try:
+            await self.jetstream.add_stream(stream, num_replicas=3)
+        except APIError as error:
+            if error.err_code != NOT_CLUSTERED:
+                raise
+            await self.jetstream.add_stream(stream)
