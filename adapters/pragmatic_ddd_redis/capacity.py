@@ -5,6 +5,7 @@ The checks only read. They omit what the account may not read, because that work
 
 import contextlib
 import datetime as dt
+import re
 from collections.abc import Collection, Iterator
 from typing import Any
 
@@ -16,6 +17,9 @@ from pragmatic_ddd_redis.errors import CommandError, NoReplyError, NotSentError
 from pragmatic_ddd_redis.topology import streams_of
 
 _NEARLY_FULL = 0.9
+# The consumers' own leases also expire, so a few such keys are not a cache.
+_MIN_CACHE_KEYS = 1000
+_EXPIRING_KEYS = re.compile(rb"\bexpires=(\d+)")
 
 
 def memory_problems(config: RedisConfig) -> Iterator[Problem]:
@@ -29,7 +33,10 @@ def memory_problems(config: RedisConfig) -> Iterator[Problem]:
         if not limit or used < _NEARLY_FULL * limit:
             return
         # A server that also holds a cache is always full, and evicts keys to accept events.
-        evicts = fields.get(b"maxmemory_policy", b"noeviction") != b"noeviction"
+        policy = fields.get(b"maxmemory_policy", b"noeviction")
+        evicts = policy != b"noeviction"
+        if policy.startswith(b"volatile-"):  # it evicts only keys with a time to live
+            evicts = _holds_cache(connections)
         yield (Note if evicts else warning)(
             f"Redis at {config.address} uses {used / limit:.0%} of its maxmemory, and accepts no "
             f"events once it is full{' and has no key left to evict' if evicts else ''}",
@@ -59,6 +66,11 @@ def _optional_commands(config: RedisConfig) -> Iterator[RedisConnections]:
         contextlib.suppress(NotSentError, NoReplyError, CommandError),  # ``diagnose`` reports them
     ):
         yield connections
+
+
+def _holds_cache(connections: RedisConnections) -> bool:
+    reply: Any = connections.execute("INFO", "keyspace")
+    return sum(map(int, _EXPIRING_KEYS.findall(reply))) >= _MIN_CACHE_KEYS
 
 
 def _trimming_note(

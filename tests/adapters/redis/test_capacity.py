@@ -78,8 +78,18 @@ def test_doctor_warns_of_a_full_server_and_trimming_frees_it(tmp_path, topic, do
         assert (finding.severity, "maxmemory" in finding.problem) == ("warning", True)
 
         client.config_set("maxmemory-policy", "volatile-lru")
+        (finding,) = doctor(url=own.url)["broker"].findings  # it has nothing to evict
+        assert finding.severity == "warning"
+
+        client.config_set("maxmemory", 0)
+        cache = client.pipeline(transaction=False)
+        for number in range(2000):
+            cache.set(f"cached-{number}", "", ex=HOUR)
+        cache.execute()
+        client.config_set("maxmemory", int(client.info("memory")["used_memory"] * 1.05))
         result = doctor(url=own.url)["broker"]
         assert (len(result.findings), len(result.notes)) == (0, 1)
+        client.config_set("maxmemory", int(client.info("memory")["used_memory"] * 0.8))
 
         with an_event_manager(topic, url=own.url, trim_after=HOUR) as events:
             with contextlib.suppress(BrokerUnavailableError):  # unless the trim has overtaken it
