@@ -333,7 +333,8 @@ class KafkaConfig(KafkaSecurity):
         client_id: The application's name in the brokers' logs, metrics and quotas.
         durability: ``all`` (``acks=all``, idempotent), or the weaker ``leader`` (``acks=1``).
         send_timeout: The time allowed for one confirmation.
-        largest_body_bytes: Larger payloads are rejected permanently. The default leaves space for
+        largest_body_bytes: Larger payloads are rejected permanently. A received event is
+            dead-lettered if it exceeds both this size and 8 MiB. The default leaves space for
             headers within Kafka's default ``max.message.bytes`` of 1,048,588.
         sends_side_by_side: The number of concurrent publish calls outside pipelined batches.
         consumer_group: The name shared by a service's processes. Required if there are subscribers.

@@ -89,7 +89,8 @@ class RedisConfig:
         trim_after: The age at which an entry is deleted, if every group has acknowledged it. It
             applies to the streams that the service publishes to and that have a group, and never
             to dead letters. It does not restrain ``max_length``. By default, all entries are kept.
-        largest_body_bytes: Larger events are rejected permanently.
+        largest_body_bytes: Larger events are rejected permanently. A received event is
+            dead-lettered if it exceeds both this size and 8 MiB.
         max_attempts: The number of attempts after which an event is dead-lettered.
         retry_backoff_base: The backoff before the second attempt. It doubles after each failure.
         retry_backoff_cap: The maximum backoff. To preserve order, the whole stream waits.
