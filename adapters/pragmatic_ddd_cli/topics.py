@@ -1,6 +1,5 @@
 """``pragmatic-ddd topics``: the topics and consumer groups of an application."""
 
-import enum
 import os
 from typing import Annotated
 
@@ -22,13 +21,6 @@ from pragmatic_ddd_cli.terminal import (
 )
 
 cli = typer.Typer(help="Create an application's topics, and set its position in them.")
-
-
-class StartFrom(enum.StrEnum):
-    """The choices of ``--from``."""
-
-    NOW = "now"
-    START = "start"
 
 
 @cli.command()
@@ -54,13 +46,10 @@ def create(
             "--broker-name", metavar="NAME", help="A RocketMQ broker for new topics. Repeatable."
         ),
     ] = None,
-    start_from: Annotated[
-        StartFrom | None,
-        typer.Option(
-            "--from",
-            help="Where a new RocketMQ group begins in a topic. It never moves a position.",
-        ),
-    ] = None,
+    include_consumed: Annotated[
+        bool,
+        typer.Option("--include-consumed", help="Also create the topics that it only reads."),
+    ] = False,
     dry_run: options.DryRun = False,
     app: options.App = None,
     as_json: options.Json = False,
@@ -71,23 +60,23 @@ def create(
     creates `<group>-dead-letter`, the delay topic if a delay is set, and on RocketMQ the consumer
     group. If `cdc.connect-url` is set or `outbox.mode` is not `relay`, it adds the connector's
     topics, with one partition each. It does not connect to the database. In Python, call
-    `app.create_topics()` with the same options; --from is `start_from`.
+    `app.create_topics()` with the same options.
 
     It never changes an existing topic or group, because another queue count would move aggregates
     and reorder their events. So it is safe to run on every deploy. With another built-in broker, it
     creates nothing and exits with 0.
 
-    It also creates a topic that the service only reads, so that a consumer can start before the
-    producer. The result says so: check that topic's name, and agree on its layout with its owner.
-    Such a topic is `failed` only if it cannot be created or read.
+    It does not create a topic that the service only reads, so that a misspelled name shows. If that
+    topic does not exist, its status is `missing`, and the command still exits with 0, because a
+    consumer may be deployed before its producer. With --include-consumed, it creates the topic:
+    agree on its layout with its owner first. An existing one is `failed` only if it cannot be read.
 
     The JSON result has `ok`, `dry_run` and `results` (each with `kind`, `name`, `status` and
-    `detail`). The kind is `topic`, `group`, or with --from `position`, under the name of its topic.
-    The status is `created`, `exists`, `differs` or `failed`, or `missing` in a dry run.
+    `detail`). The kind is `topic` or `group`. The status is `created`, `exists`, `differs`,
+    `failed` or `missing`. In a dry run, `missing` also marks what would be created.
 
-    `differs` means that a topic does not match an option, that a RocketMQ topic is read-only or
-    spans several brokers without a pin, or that the group has a position in only some queues. The
-    command still exits with 0.
+    `differs` means that a topic does not match an option, or that a RocketMQ topic is read-only or
+    spans several brokers without a pin. The command still exits with 0.
 
     `failed` means that a topic or group could not be created, that RocketMQ's queue counts or pin
     would strand events, or that gRPC cannot use its type or group setting. The command continues
@@ -100,8 +89,7 @@ def create(
     `rocketmq-grpc.name-server`, and particular topic types.
 
     --broker-name is required if RocketMQ has several brokers. Repeat it to spread new topics over
-    them, and to pin the topics. --from applies to each consumed topic that is new to the group.
-    With another broker than RocketMQ, or without subscribers, it is a usage error.
+    them, and to pin the topics.
 
     On Kafka, new topics have `cleanup.policy=delete`. If `kafka.largest-body-bytes` or
     `kafka.delay` exceeds what Kafka's defaults allow, they get a matching `max.message.bytes` or
@@ -116,7 +104,7 @@ def create(
         queues=queues,
         replication=replication,
         broker_names=broker_names or (),
-        start_from=None if start_from is None else start_from.value,
+        include_consumed=include_consumed,
         dry_run=dry_run,
     )
     is_ok = all(result.status is not SetupStatus.FAILED for result in results)

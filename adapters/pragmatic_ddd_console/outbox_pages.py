@@ -24,6 +24,7 @@ from pragmatic_ddd_sqlalchemy.operations import (
     TimerOperations,
 )
 from pragmatic_ddd_sqlalchemy.operations.activity import handled_activity
+from pragmatic_ddd_sqlalchemy.operations.gaps import TopicGap, recorded_gaps
 from pragmatic_ddd_sqlalchemy.operations.history.correlation import find_chain
 from pragmatic_ddd_sqlalchemy.operations.status import recorded_destination
 
@@ -64,6 +65,9 @@ class OutboxPages:
         destination = None
         if self.app is not None and recorded_destination(self.app.store) is not None:
             destination = self.app.internals.compare_destination()
+        problems = find_problems(
+            status, subscribers or (), timers, gaps=self._gaps(), destination=destination
+        )
         shows_sent = visit.choice("chart", ["sent"]) is not None
         intervals = self._activity(_WINDOWS[window], [] if shows_sent else subscribers or [])
         return visit.render(
@@ -71,7 +75,7 @@ class OutboxPages:
             status=status,
             subscribers=subscribers,
             verb="handled" if subscribers and not shows_sent else "sent",
-            problems=find_problems(status, subscribers or (), timers, destination=destination),
+            problems=problems,
             uses_cdc=self.operations.store.mode is not OutboxMode.RELAY,
             intervals=intervals,
             throughput=throughput_chart(intervals),
@@ -79,6 +83,12 @@ class OutboxPages:
             window=window,
             windows=_WINDOWS,
         )
+
+    def _gaps(self) -> list[TopicGap]:
+        operations = self.subscribers.operations
+        if operations is None:
+            return []
+        return if_permitted(lambda: recorded_gaps(operations, needs_table=False)) or []
 
     def _activity(
         self, window: dt.timedelta, subscribers: Sequence[SubscriberStatus]

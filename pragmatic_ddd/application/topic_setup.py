@@ -55,7 +55,7 @@ class SetupStatus(enum.StrEnum):
 
     Attributes:
         CREATED: It was missing and has been created.
-        MISSING: It would be created, but this is a dry run.
+        MISSING: It was not created, because this is a dry run or the service only reads the topic.
         EXISTS: It already exists.
         DIFFERS: It exists and is usable, but does not match the options. It was not changed.
         FAILED: It could not be created, or it exists in a form that the application cannot use.
