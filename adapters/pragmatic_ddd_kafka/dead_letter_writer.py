@@ -5,6 +5,9 @@ A dead letter has the original key, value and headers, plus ``dead_letter_*`` he
 If it is too large, the writer shortens the error, then tries gzip, then omits the added headers.
 The key and the value are never truncated. If any header name is not UTF-8, all original headers are
 lost.
+
+A record that is too large both to be received and to be copied stays only in its own topic. Its
+dead letter has just the added headers, which locate it.
 """
 
 import datetime as dt
@@ -15,8 +18,10 @@ import attrs
 
 from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.events import Failure
+from pragmatic_ddd.application.events.consumption import is_final
 from pragmatic_ddd.application.events.dead_letter_headers import dead_letter_headers
-from pragmatic_ddd_kafka.errors import RejectedMessageError
+from pragmatic_ddd.application.events.wire_format import MAX_RECEIVED_BYTES
+from pragmatic_ddd_kafka.errors import NotConfirmedError, RejectedMessageError
 from pragmatic_ddd_kafka.messages import OutgoingRecord, ReceivedRecord, RecordLocation
 from pragmatic_ddd_kafka.producer import KafkaProducer
 from pragmatic_ddd_kafka.topology import dead_letter_topic
@@ -39,6 +44,9 @@ class DeadLetterWriter:
 
     def send(self, record: ReceivedRecord, failure: Failure) -> None:
         """Send a dead letter and wait for its confirmation, or raise a ``SendError``."""
+        if len(record.value or b"") > MAX_RECEIVED_BYTES and is_final(failure.error):
+            self._send_oversized(record, failure)
+            return
         with suppress(RejectedMessageError):
             self.producer.send(self._letter(record, failure))
             return
@@ -53,6 +61,21 @@ class DeadLetterWriter:
             "raise max.message.bytes of topic %s",
             record.where,
             short.topic,
+        )
+
+    def _send_oversized(self, record: ReceivedRecord, failure: Failure) -> None:
+        for send in (self.producer.send, self._send_compressed):
+            with suppress(RejectedMessageError, NotConfirmedError):  # it may always time out
+                send(self._letter(record, failure))
+                return
+        # Without the event's attributes, so that a redrive cannot deliver it without its body.
+        letter = self._letter(attrs.evolve(record, value=b"", headers=[]), failure)
+        self.producer.send(letter)
+        _misuse.always("dead-letter-too-large").warn(
+            "record %s was dead-lettered without its value, which could not be copied; read it "
+            "from its topic before it expires there, and raise max.message.bytes of topic %s",
+            record.where,
+            letter.topic,
         )
 
     def _send_compressed(self, letter: OutgoingRecord) -> RecordLocation:

@@ -6,7 +6,9 @@ import random
 import pytest
 from confluent_kafka import Producer
 
+from pragmatic_ddd.application.events.wire_format import MAX_RECEIVED_BYTES
 from tests.support.shops.kafka import eventually, unique
+from tests.support.warning_codes import warning_codes
 
 pytestmark = pytest.mark.service("kafka")
 
@@ -45,3 +47,22 @@ def test_records_at_the_size_limit_are_dead_lettered_whole(stage):
         assert (letter.key(), letter.headers()[: len(HEADERS)]) == (KEY, HEADERS)
     explained = ["dead_letter_error" in dict(letter.headers()) for letter in found.values()]
     assert explained == [False, True, True]
+
+
+def test_an_oversized_record_that_cannot_be_copied_leaves_its_location(stage, caplog):
+    stage.topic, stage.group = unique("events"), unique("shop")
+    letters = f"{stage.group}-dead-letter"
+    stage.topics.create(stage.topic, partitions=1, max_message_bytes="20000000")
+    stage.topics.create(letters, partitions=1)
+    producer = Producer({"bootstrap.servers": stage.topics.servers, "message.max.bytes": 20000000})
+    assert is_accepted(producer, stage.topic, random.Random(0).randbytes(MAX_RECEIVED_BYTES + 1))
+
+    stage.join()
+
+    eventually(lambda: stage.committed() == 1, seconds=90)
+    (letter,) = stage.topics.read(letters)
+    added = dict(letter.headers())
+    assert not letter.value()
+    assert "ce_type" not in added
+    assert (added["dead_letter_topic"], added["dead_letter_offset"]) == (stage.topic.encode(), b"0")
+    assert "dead-letter-too-large" in warning_codes(caplog)

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.services.disposable import disposable
-from tests.support.shops.redis import OrderPaid, a_client, an_event_manager, entries
+from tests.support.shops.redis import OrderPaid, a_client, a_stored_event, an_event_manager, entries
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.service("redis")
@@ -34,3 +34,41 @@ def test_any_entry_is_dead_lettered(tmp_path, name):
         (letter,) = entries(client, "shop-dead-letter")
     assert fields.items() <= letter.items()
     assert letter[b"dead_letter_error"]
+
+
+def test_a_large_body_is_copied_on_the_server(tmp_path):
+    fields = {b"ce_type": OrderPaid.event_type.encode(), b"data": b"\xff" * (20 * LIMIT)}
+    with disposable("redis", tmp_path / "redis") as server, a_client(server.url) as client:
+        client.xadd("events", fields)
+        client.config_resetstat()
+        events = an_event_manager("events", url=server.url, consumer_group="shop")
+        events.register_subscriber("stock", OrderPaid, print)
+
+        with events:
+            eventually(lambda: client.xlen("shop-dead-letter"))
+
+        assert client.info("stats")["total_net_input_bytes"] < LIMIT
+        assert client.xpending("events", "shop")["pending"] == 0
+        (letter,) = entries(client, "shop-dead-letter")
+    assert fields.items() <= letter.items()
+
+
+@pytest.mark.parametrize("deletion", ["XDEL", "DEL"])
+def test_a_large_entry_that_was_deleted_meanwhile_keeps_its_body(tmp_path, deletion):
+    with disposable("redis", tmp_path / "redis") as server, a_client(server.url) as client:
+        events = an_event_manager("events", url=server.url, consumer_group="shop", max_attempts=1)
+        body = b'{"aggregate_id": "1"}' + b" " * (2 * LIMIT)
+
+        def delete_and_fail(_):
+            ((entry_id, _),) = client.xrange("events")
+            client.execute_command(deletion, "events", *([entry_id] if deletion == "XDEL" else []))
+            raise ValueError("failed")
+
+        events.register_subscriber("stock", OrderPaid, delete_and_fail)
+        with events:
+            events.publish_stored(a_stored_event(payload=body))
+            eventually(lambda: client.xlen("shop-dead-letter"))
+
+        (letter,) = entries(client, "shop-dead-letter")
+    assert letter[b"data"] == body
+    assert b"ValueError: failed" in letter[b"dead_letter_error"]
