@@ -228,8 +228,14 @@ class PositionKeeper:
     def _first_positions(self, topic: str) -> dict[str, Position]:
         # An adapter can add a topic of its own, such as that of delayed copies.
         start = self._starts.get(topic, "earliest")
-        with self._broker.open(topic) as log:
-            return first_positions(log, topic, start)
+        try:
+            with self._broker.open(topic) as log:
+                return first_positions(log, topic, start)
+        except ConfigurationError:
+            # Another process may have just recorded the start, while the topic was still empty.
+            if topic not in self._read():
+                raise
+            return {}
 
     def _insert(
         self,

@@ -6,6 +6,7 @@ import pytest
 
 from pragmatic_ddd.errors import ConfigurationError, SubscriptionError
 from pragmatic_ddd_app import Router
+from pragmatic_ddd_app.positions import keeper
 from tests.adapters.app.runtime.positions.shop import execute, offsets
 from tests.support import servers
 from tests.support.durable.service import Echo, Step, an_app, rows
@@ -68,6 +69,26 @@ def test_the_position_on_the_broker_is_adopted(shop, new_engine, start):
         eventually(lambda: shop.handled)
 
     assert shop.handled == ["unread"]
+
+
+@on_redis
+def test_a_worker_follows_another_that_has_just_found_the_topic_empty(
+    shop, new_engine, monkeypatch
+):
+    decide = keeper.first_positions
+
+    def decide_after_another_worker(*arguments):
+        monkeypatch.undo()
+        with shop.consumer(new_engine()):
+            pass
+        shop.publish("first")
+        shop.client.xgroup_destroy(shop.topic, shop.group)  # as if it had not begun to read
+        return decide(*arguments)
+
+    monkeypatch.setattr(keeper, "first_positions", decide_after_another_worker)
+
+    with shop.consumer(new_engine()):
+        eventually(lambda: shop.handled == ["first"])
 
 
 @on_redis
