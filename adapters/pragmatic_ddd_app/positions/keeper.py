@@ -186,23 +186,32 @@ class PositionKeeper:
         pending = [cursor for cursor in cursors if not (cursor.is_open or cursor.is_closed)]
         if pending:
             names = {cursor.partition for cursor in pending}
-            partitions = self._verified(topic, partitions, names)
+            partitions = self._verified(topic, self._with_rows_for(names, topic, partitions), names)
             if self._stop_at_gaps(topic, partitions, cursors):
                 return
             for cursor in pending:
-                row = partitions[cursor.partition]
-                cursor.open(row.position, row.epoch)
+                if (row := partitions.get(cursor.partition)) is None:  # cleared meanwhile
+                    self._wake()
+                else:
+                    cursor.open(row.position, row.epoch)
         if self._problems.pop(topic, None):
             self._reminders.pop(topic, None)
             _logger.info("group %s reads topic %s", self._rows.group, topic)
 
+    def _with_rows_for(
+        self, names: Collection[str], topic: str, partitions: _Partitions
+    ) -> _Partitions:
+        """Return the topic's rows, after adding those of new partitions, which are all unread."""
+        missing = sorted(set(names) - partitions.keys())
+        for name in missing:
+            self._insert(self._rows.add, topic, {name: Position(0)})
+        return self._read().get(topic, {}) if missing else partitions
+
     def _verified(self, topic: str, partitions: _Partitions, names: Collection[str]) -> _Partitions:
         """Return the topic's rows, after comparing those of these partitions with the broker."""
-        for name in sorted(set(names) - partitions.keys()):  # it is new, so all of it is unread
-            self._insert(self._rows.add, topic, {name: Position(0)})
-            partitions = self._read()[topic]
+        positions = {name: row.position for name, row in partitions.items() if name in names}
         with self._broker.open(topic) as log:
-            gaps = log.gaps({name: partitions[name].position for name in names})
+            gaps = log.gaps(positions)
         if not gaps:
             return partitions
 

@@ -65,23 +65,19 @@ class PositionRows:
     def add_topic(
         self, connection: sa.Connection, topic: str, positions: Mapping[str, Position]
     ) -> None:
-        """Record where the group starts in a topic, or raise ``IntegrityError`` if that is done."""
-        self.add(connection, topic, {_WHOLE_TOPIC: Position(0), **positions})
+        """Record where the group starts in a topic, unless that is done.
+
+        Raises:
+            IntegrityError: Another transaction has just done it.
+        """
+        if topic not in self.read(connection):
+            self._insert(connection, topic, {_WHOLE_TOPIC: Position(0), **positions})
 
     def add(self, connection: sa.Connection, topic: str, positions: Mapping[str, Position]) -> None:
-        """Insert the rows of partitions, or raise ``IntegrityError`` if one exists."""
-        rows = [
-            {
-                "consumer_group": self.group,
-                "topic": topic,
-                "partition_name": partition,
-                # Random, because a restored database would give out the same numbers again.
-                "epoch": secrets.randbits(62),
-                **_columns_of(positions[partition]),
-            }
-            for partition in sorted(positions)
-        ]
-        connection.execute(sa.insert(self.table), rows)
+        """Like ``add_topic``, for new partitions of a recorded topic."""
+        stored = self.read(connection).get(topic)
+        if stored is not None and stored.keys().isdisjoint(positions):
+            self._insert(connection, topic, positions)
 
     def replace(
         self, connection: sa.Connection, topic: str, positions: Mapping[str, Position]
@@ -91,7 +87,7 @@ class PositionRows:
         of_topic = sa.and_(self._of_group, columns.topic == topic)
         replaced = columns.partition_name.in_([_WHOLE_TOPIC, *positions])
         connection.execute(sa.delete(self.table).where(of_topic, replaced))
-        self.add_topic(connection, topic, positions)
+        self._insert(connection, topic, {_WHOLE_TOPIC: Position(0), **positions})
         connection.execute(sa.update(self.table).where(of_topic).values(gap=None))
 
     def record_gap(
@@ -126,6 +122,22 @@ class PositionRows:
         for checkpoint in checkpoints:
             cursor = checkpoint.cursor
             cursor.stored_offset = max(cursor.stored_offset, checkpoint.position.offset)
+
+    def _insert(
+        self, connection: sa.Connection, topic: str, positions: Mapping[str, Position]
+    ) -> None:
+        rows = [
+            {
+                "consumer_group": self.group,
+                "topic": topic,
+                "partition_name": partition,
+                # Random, because a restored database would give out the same numbers again.
+                "epoch": secrets.randbits(62),
+                **_columns_of(positions[partition]),
+            }
+            for partition in sorted(positions)
+        ]
+        connection.execute(sa.insert(self.table), rows)
 
     def _write(self, connection: sa.Connection, cursor: Cursor, position: Position) -> bool:
         key = {
