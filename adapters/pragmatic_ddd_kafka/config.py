@@ -341,7 +341,8 @@ class KafkaConfig(KafkaSecurity):
             If it is not set, ``Application.service`` uses its own name.
         group_instance_id: A unique name for static membership. A process that restarts within
             the session timeout keeps its partitions, without a rebalance.
-        auto_offset_reset: Where to start without a valid offset: ``earliest`` or ``latest``.
+        auto_offset_reset: Where a hand-wired group starts without a valid offset: ``earliest`` or
+            ``latest``. An application's subscribers have ``start`` instead.
         consumer_threads: The number of consumers in this process, each with its own partitions.
         max_attempts: The number of attempts after which an event is dead-lettered.
         retry_backoff_base: The backoff before the second attempt. It doubles after each failure.

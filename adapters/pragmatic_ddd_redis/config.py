@@ -77,8 +77,9 @@ class RedisConfig:
         consumer_group: The name shared by a service's processes. Required if there are subscribers.
             Dead letters go to the stream ``<group>-dead-letter``. If it is not set,
             ``Application.service`` uses its own name.
-        new_group_starts_at: ``oldest`` gives a new group all existing entries. ``newest`` gives
-            it only those added after its creation.
+        new_group_starts_at: ``oldest`` gives a new hand-wired group all existing entries.
+            ``newest`` gives it only those added after its creation. An application's subscribers
+            have ``start`` instead.
         partitions: The number of streams per topic, which limits consumer concurrency. All
             publishers and consumers of a topic must use the same value.
         send_timeout: The time allowed for the replies to one pipeline.
