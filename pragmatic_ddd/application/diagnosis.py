@@ -95,6 +95,11 @@ class MissingTopic(TopicFinding, MissingResource):
     reader_fix: str | None = attrs.field(default="check its name", repr=False)
 
 
+@attrs.frozen(kw_only=True)
+class UnplacedGroup(Finding):
+    """The broker will choose where a new group starts. It does not apply to stored positions."""
+
+
 @attrs.frozen
 class Note(Problem):
     """An observation that can be normal. It is not a finding, so it never fails ``doctor``."""

@@ -12,7 +12,12 @@ from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.application.capabilities import ISetsStartPositions
 from pragmatic_ddd.application.events.positions import GroupPositions, stored_positions_of
 from pragmatic_ddd.application.events.topic_log import Gap, TopicLog
-from pragmatic_ddd.application.inputs.arguments import check_non_blank, check_type, offers
+from pragmatic_ddd.application.inputs.arguments import (
+    check_non_blank,
+    check_type,
+    missing_protocol,
+    offers,
+)
 from pragmatic_ddd.application.outbox.destination.identity import broker_of
 from pragmatic_ddd.application.topic_setup import (
     PositionChange,
@@ -120,12 +125,13 @@ class TopicSeek:
 
     def _place_new_group(self, target: _Target, *, dry_run: bool) -> SeekResult:
         manager = self._manager
-        name = type(manager).__name__
+        name = manager.__class__.__name__
         if broker_of(manager) == "rabbitmq":
             problem = "RabbitMQ deletes the messages that were read, so it has no position to set"
             raise ConfigurationError([f"{problem}: have the publisher resend the events"])
         if not offers(manager, ISetsStartPositions):
-            raise ConfigurationError([f"{name} leaves the position to its broker: use its tools"])
+            obstacle = missing_protocol(manager, ISetsStartPositions)
+            raise ConfigurationError([f"{obstacle}: set the position with the broker's own tools"])
         limit = (
             f'{name} can only place a new group, at "now" or "earliest". To move a group, use the '
             "broker's own tools"
