@@ -4,6 +4,7 @@ A topic is a stream, and each of its partitions is a subject, such as ``shop.0``
 has one durable consumer for each partition. Names of topics and groups must not contain a dot.
 """
 
+import contextlib
 import logging
 
 from nats import errors
@@ -35,7 +36,7 @@ class NatsEventManager(BrokerAdapter):
         errors.ConnectionClosedError,
         errors.StaleConnectionError,
         ServiceUnavailableError,  # JetStream is full, or has no leader
-        NoStreamResponseError,  # the stream's server is down, or the stream does not exist yet
+        NoStreamResponseError,  # the stream's server is down
     )
 
     def __init__(self, serializer: IEventSerializer, url: str) -> None:
@@ -67,7 +68,14 @@ class NatsEventManager(BrokerAdapter):
 
     async def send(self, topic: str, partition: int, message: WireMessage) -> str:
         subject = f"{topic}.{partition}"
-        stored = await self.jetstream.publish(subject, message.body, headers=dict(message.headers))
+        headers = dict(message.headers)
+        try:
+            stored = await self.jetstream.publish(subject, message.body, headers=headers)
+        except NoStreamResponseError:
+            with contextlib.suppress(APIError):  # the stream is offline
+                if not await self.has_topic(topic):  # not an outage, which would stop all topics
+                    raise LookupError(f"stream {topic} does not exist") from None
+            raise
         return f"{stored.stream}:{stored.seq}"
 
     async def subscribe(self, topic: str, partition: int, group: str) -> None:

@@ -3,7 +3,7 @@
 import bisect
 
 import pytest
-from nats.js.api import ConsumerConfig
+from nats.js.api import ConsumerConfig, StreamConfig
 
 from pragmatic_ddd.application.consumer import WireMessage
 from pragmatic_ddd.errors import EventSerializationError, EventUnconfirmedError
@@ -49,7 +49,7 @@ def test_the_largest_headers_that_a_commit_accepts_are_sent(engine, server):
 def test_a_stream_that_does_not_respond_is_an_outage(engine, server):
     app = ready_app(engine, server, routers=[], events=[Counted])
     with plain_client(server) as (client, connection):
-        connection.call(client.jetstream.delete_stream, "tally")
+        connection.call(client.jetstream.update_stream, StreamConfig("tally", subjects=["other"]))
 
     with app, pytest.raises(EventUnconfirmedError, match="no response from stream"):
         publish(app, 1, 1)
