@@ -63,7 +63,8 @@ class TopicOwnershipTests:
             if result.name in readable:
                 assert not _TOOLS.search(result.detail)
                 assert result.status != "failed" or not readable[result.name], result
-                assert ("check its name" in result.detail) is (result.status == "created")
+                assert ("check its name" in result.detail) is (result.status == "missing")
+                assert result.status != "created"
 
     def test_every_check_of_a_topic_says_which_topic_it_is_about(self):
         """This also covers the checks that need a cluster, and those that are added later."""

@@ -61,7 +61,7 @@ def app(request, tmp_path, monkeypatch):
         ("doctor", 0, "IDiagnoses (missing diagnose)"),
         ("doctor", 0, "IReportsLag (missing consumer_lag)"),
         ("topics create", 0, "ICreatesTopics (missing create_topics)"),
-        ("topics create --from now", 2, "ISetsStartPositions (missing set_start_positions)"),
+        ("topics seek steps --to now", 2, "ISetsStartPositions (missing set_start_positions)"),
         ("dead-letters list", 2, "IHasDeadLetterQueue (missing dead_letter_queue)"),
     ],
 )

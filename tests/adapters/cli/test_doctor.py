@@ -199,6 +199,6 @@ def test_expired_messages_are_an_error_although_the_code_lacks_the_role_consume(
     result = cli("doctor --app expired:app")
 
     assert "error    consumer-lag" in result.out
-    assert "has deleted 1 message" in result.out
+    assert f"1 message of stream {topic} expired unread" in " ".join(result.out.split())
     assert result.code == 1
     assert cli("doctor --skip consumer-lag --app expired:app").code == 0

@@ -9,17 +9,15 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd import DomainEvent
-from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_app import Application
 from tests.adapters.cli.test_commands import cli
-from tests.adapters.rocketmq.earlier_events import queues as queues_in
-from tests.adapters.rocketmq.earlier_events import wait_until_stored
 from tests.services import remoting
 from tests.services.admin import create_topic
 from tests.services.port import Port
 from tests.services.rocketmq import broker_port
 from tests.services.rocketmq_cluster import disposable_cluster
 from tests.support import servers
+from tests.support.brokers.catalogue import broker
 from tests.support.shops.kafka import eventually, unique
 
 __all__ = ["cli"]
@@ -79,11 +77,11 @@ def on_broker(topic):
     return json.loads(remoting.request(broker_port(), code, {"topic": topic, "lo": "false"}).body)
 
 
-def set_queues(broker, topic, *, read=2, write=2, permission=6):
+def set_queues(port, topic, *, read=2, write=2, permission=6):
     fields = {"topic": topic, "defaultTopic": "TBW102", "topicFilterType": "SINGLE_TAG"}
     fields |= {"readQueueNums": str(read), "writeQueueNums": str(write), "perm": str(permission)}
     code = remoting.RequestCode.UPDATE_AND_CREATE_TOPIC
-    remoting.request(broker, code, fields | {"order": "false"})
+    remoting.request(port, code, fields | {"order": "false"})
 
 
 @pytest.mark.service("rocketmq")
@@ -108,7 +106,7 @@ def test_subscribers_of_own_events_get_no_group(shop):
     shop.on(f"rocketmq://{servers.rocketmq_name_server()}", consumes=False)
     shop.app.subscriber("bill", event_type=Paid)(lambda _: None)
 
-    assert shop.create("--from start") == {shop.topic: "created"}
+    assert shop.create() == {shop.topic: "created"}
 
 
 @pytest.mark.service("rocketmq")
@@ -158,82 +156,51 @@ def test_options_that_do_not_fit_rocketmq_create_nothing(shop, cli, option, prob
     assert set(shop.create("--dry-run").values()) == {"missing"}
 
 
-def pay(publisher, version):
-    with publisher.session() as session, session.begin():
-        event = Paid(aggregate_id="order-1").placed_at(version, 0)
-        publisher.outbox.recorder(session).record("shop.order", "order-1", event)
-
-
-@pytest.mark.service("rocketmq")
 @pytest.mark.parametrize(
-    ("start", "other", "billed"), [("now", "start", [3]), ("start", "now", [1, 2, 3])]
+    "over",
+    [pytest.param(name, marks=pytest.mark.service(name)) for name in ("kafka", "rocketmq")],
 )
-def test_from_sets_where_a_new_group_begins_and_never_moves_it(shop, start, other, billed):
-    name_server = servers.rocketmq_name_server()
-    shop.on(f"rocketmq://{name_server}", **{"rocketmq.sender": "builtin"})
-    create_topic(shop.topic, 2)
-    engine = sa.create_engine("sqlite:///orders.db", poolclass=sa.NullPool)
-    metadata = sa.MetaData()
-    publisher = Application.service(
-        "orders",
-        engine,
-        metadata=metadata,
+def test_a_topic_that_is_only_read_is_created_only_on_request(shop, over):
+    shop.on(broker(over).url, consumes=False)
+    payments = unique("payments")
+    shop.app.subscriber("bill", event_type=Paid, topic=payments)(lambda _: None)
+
+    first = shop.create("--queues 1")
+
+    assert (first[shop.topic], first[shop.letters]) == ("created", "created")
+    assert first[payments] == shop.create()[payments] == "missing"
+    assert "check its name" in shop.details[payments]
+    assert shop.create("--queues 1 --include-consumed")[payments] == "created"
+    eventually(lambda: shop.create()[payments] == "exists")
+
+
+@pytest.mark.service("kafka")
+def test_a_topic_is_reported_as_missing_although_it_could_not_be_created(shop):
+    shop.on(broker("kafka").url, consumes=False)
+    payments = unique("payments")
+    shop.app.subscriber("bill", event_type=Paid, topic=payments)(lambda _: None)
+
+    assert shop.create("--replication 3")[payments] == "missing"
+
+
+@pytest.mark.service("kafka")
+def test_a_consumed_topic_with_a_decoder_is_created_if_an_event_is_routed_to_it(shop):
+    payments = unique("payments")
+    app = Application.service(
+        shop.group,
+        sa.create_engine("sqlite://"),
+        metadata=sa.MetaData(),
         events=[Paid],
-        broker=f"rocketmq://{name_server}",
+        broker=broker("kafka").url,
         topic=shop.topic,
-        settings={"rocketmq.sender": "builtin"},
+        formats={payments: lambda _: None},
+        settings={"event.topic.shop.order.paid": payments},
     )
-    metadata.create_all(engine)
+    app.subscriber("bill", event_type=Paid)(lambda _: None)
 
-    def publish(*versions):
-        with publisher:
-            for version in versions:
-                pay(publisher, version)
-            wait_until_stored(name_server, shop.topic, versions[-1])
+    statuses = {result.name: result.status for result in app.create_topics(queues=1)}
 
-    def positions():
-        return [queue.position_of(shop.group) for queue in queues_in(name_server, shop.topic)]
-
-    publish(1, 2)
-    assert shop.create(f"--from {start} --dry-run")[shop.topic] == "missing"
-    assert positions() == [None, None]
-    assert shop.create(f"--from {start}")[shop.topic] == "created"
-    assert "2 earlier events" in shop.details[shop.topic]
-    stored = positions()
-    publish(3)
-
-    for option in (start, other):
-        assert shop.create(f"--from {option}")[shop.topic] == "exists"
-    assert positions() == stored
-    assert sum(stored) == 3 - len(billed)
-    with shop.app:
-        eventually(lambda: 3 in shop.billed)
-    assert shop.billed == billed
-
-
-@pytest.mark.service("rocketmq")
-def test_from_now_skips_no_event_of_an_added_queue(shop):
-    name_server = servers.rocketmq_name_server()
-    shop.on(f"rocketmq://{name_server}")
-    assert shop.create("--from now --queues 1")[shop.topic] == "created"
-    set_queues(broker_port(), shop.topic)
-    eventually(lambda: len(queues_in(name_server, shop.topic)) == 2)
-    added = queues_in(name_server, shop.topic)[1]
-    added.append(b"{}", {})
-
-    assert shop.create("--from now")[shop.topic] == "differs"
-    assert added.position_of(shop.group) is None
-
-
-@pytest.mark.parametrize(
-    ("scheme", "consumes", "problem"),
-    [(None, True, "only to RocketMQ"), ("rocketmq", False, "a group and subscribers")],
-)
-def test_from_is_rejected_before_a_broker_is_contacted(shop, cli, scheme, consumes, problem):
-    with Port.kept() as closed:
-        shop.on(scheme and f"{scheme}://{closed.address}", consumes=consumes)
-
-        cli("topics create --app shop:app --from now").assert_error(2, problem)
+    assert statuses[payments] == "created"
 
 
 def test_it_is_an_error_if_no_name_server_is_reachable(shop, cli):
@@ -298,8 +265,6 @@ def test_kafka_gets_its_topics_once(shop):
     names = [shop.topic, shop.letters, f"{shop.group}-delay"]
 
     assert "`pragmatic-ddd topics create`" in topic_findings(shop.app)[0].fix
-    with pytest.raises(ConfigurationError, match=r"kafka\.auto-offset-reset"):
-        shop.app.create_topics(start_from="now")
     assert shop.create("--replication 3") == dict.fromkeys(names, "failed")
     assert shop.create("--dry-run") == dict.fromkeys(names, "missing")
     assert shop.create("--partitions 2") == dict.fromkeys(names, "created")
@@ -328,7 +293,7 @@ def test_invalid_arguments_are_usage_errors(cli, options):
 
 @pytest.mark.parametrize(
     "arguments",
-    [{"queues": 0}, {"replication": True}, {"broker_names": "broker-a"}, {"start_from": "end"}],
+    [{"queues": 0}, {"replication": True}, {"broker_names": "broker-a"}, {"include_consumed": 1}],
 )
 def test_invalid_arguments_are_named(shop, arguments):
     shop.on(None)

@@ -4,12 +4,16 @@ import datetime as dt
 import logging
 
 import pytest
+import sqlalchemy as sa
 
 from pragmatic_ddd.application.topic_setup import TopicOptions
+from pragmatic_ddd.errors import ConfigurationError
+from pragmatic_ddd_app import Application
 from tests.adapters.rocketmq.earlier_events import expire_stored_events, queues, wait_until_stored
 from tests.services.admin import MessageType, update_topic
 from tests.services.rocketmq_cluster import SHORT_RETENTION, disposable_cluster
 from tests.support import servers
+from tests.support.brokers.catalogue import broker as broker_named
 from tests.support.shops.rocketmq_grpc import OrderPaid, a_group, an_event_manager
 from tests.support.waiting import holds
 
@@ -62,6 +66,32 @@ def test_a_group_that_starts_from_now_skips_the_earlier_events(topic):
     _publish(topic, [3])
 
     assert _totals_until_3(manager) == [3]
+
+
+def test_seek_places_only_a_new_group(topic):
+    name_server = servers.rocketmq_name_server()
+    _publish(topic, [1, 2])
+    wait_until_stored(name_server, topic, 2)
+    group = a_group()
+    app = Application.service(
+        group,
+        sa.create_engine("sqlite://"),
+        metadata=sa.MetaData(),
+        broker=broker_named("rocketmq_grpc").url,
+        topic=topic,
+        settings={"rocketmq-grpc.name-server": name_server},
+    )
+    app.subscriber("note", event_type=OrderPaid, topic=topic)(lambda _: None)
+
+    for place in ("after-gap", dt.datetime.now(dt.UTC)):
+        with pytest.raises(ConfigurationError, match="can only place a new group"):
+            app.seek(topic, to=place)
+    assert "receives 2 earlier events" in app.seek(topic, to="earliest", dry_run=True).detail
+    assert "skips 2 earlier events" in app.seek(topic, to="now").detail
+    with pytest.raises(ConfigurationError, match="already has a position"):
+        app.seek(topic, to="earliest")
+
+    assert sum(queue.position_of(group) for queue in queues(name_server, topic)) == 2
 
 
 @pytest.mark.slow

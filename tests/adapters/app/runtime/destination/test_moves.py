@@ -57,6 +57,7 @@ def test_it_changes_nothing_without_a_confirmation_or_when_repeated(deployment, 
         "destination": f"redis:orders{deployment.suffix}",
         "group": "billing",
         "deliveries": 1,
+        "cleared_positions": [],
     }
     assert (deployment.recorded(), deployment.groups()) == ([("no-broker", "shop")], {"shop"})
     assert call("move-outbox", new, typed="y\n").out.startswith("moved the outbox and ")
