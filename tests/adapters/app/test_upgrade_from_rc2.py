@@ -82,6 +82,7 @@ def test_a_service_defines_no_inbox_table(unused_engine):
 
     assert sorted(metadata.tables) == [
         "durable_delivery",
+        "durable_position",
         "durable_queue",
         "durable_saga",
         "durable_subscription",

@@ -272,7 +272,8 @@ def test_an_application_is_imported_from_the_current_directory(cli, module, name
     assert "shop.db does not exist" in call("status").err
     created = call("schema --create").json["created"]
 
-    assert created == [*OUTBOX_TABLES, *(table.name for table in TABLES), "outbox_format"]
+    durable = [table.name for table in TABLES]
+    assert created == [*OUTBOX_TABLES, *durable, "outbox_format", "durable_position"]
     assert call("status").json["pending"] == 0
 
 

@@ -72,10 +72,10 @@ def relayed_by_hand(app, manager_class, handler):
         yield
 
 
-def a_receiver(engine, handler, **broker):
+def a_receiver(engine, handler, start=None, **broker):
     """Return another service that consumes the shop's topic."""
     app = Application.service("warehouse", engine, metadata=Base.metadata, events=[Paid], **broker)
-    app.subscriber("packing", event_type=Paid, topic=broker["topic"])(handler)
+    app.subscriber("packing", event_type=Paid, topic=broker["topic"], start=start)(handler)
     return app
 
 
@@ -106,7 +106,9 @@ def test_each_request_is_one_trace_over_a_broker_on_both_paths(
     engine, other_engine, traces, broker
 ):
     app, received, requests = an_app(engine, **broker), [], []
-    receiver = a_receiver(other_engine, lambda event: received.append(origin_of(event)), **broker)
+    receiver = a_receiver(
+        other_engine, lambda event: received.append(origin_of(event)), start="earliest", **broker
+    )
 
     def request(order_id):
         with traces.request() as span:

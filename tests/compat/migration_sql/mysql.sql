@@ -47,6 +47,18 @@ CREATE INDEX durable_delivery_queue ON durable_delivery (queue_key, seq);
 
 CREATE INDEX durable_delivery_status ON durable_delivery (status, consumer_group, subscriber, status_at);
 
+CREATE TABLE durable_position (
+    consumer_group VARCHAR(200) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    topic VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    partition_name VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    epoch BIGINT NOT NULL,
+    next_offset BIGINT NOT NULL,
+    last_message_id VARCHAR(200) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin,
+    last_message_ms BIGINT,
+    gap VARCHAR(4000) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin,
+    PRIMARY KEY (consumer_group, topic, partition_name)
+)ENGINE=InnoDB CHARSET=utf8mb4 COLLATE utf8mb4_bin;
+
 CREATE TABLE durable_queue (
     queue_key VARCHAR(32) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
     consumer_group VARCHAR(200) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,

@@ -46,6 +46,18 @@ CREATE INDEX durable_delivery_queue ON durable_delivery (queue_key, seq);
 
 CREATE INDEX durable_delivery_status ON durable_delivery (status, consumer_group, subscriber, status_at);
 
+CREATE TABLE durable_position (
+    consumer_group TEXT NOT NULL,
+    topic TEXT NOT NULL,
+    partition_name TEXT NOT NULL,
+    epoch BIGINT NOT NULL,
+    next_offset BIGINT NOT NULL,
+    last_message_id TEXT,
+    last_message_ms BIGINT,
+    gap TEXT,
+    PRIMARY KEY (consumer_group, topic, partition_name)
+);
+
 CREATE TABLE durable_queue (
     queue_key TEXT NOT NULL,
     consumer_group TEXT NOT NULL,

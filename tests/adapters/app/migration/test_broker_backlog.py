@@ -169,7 +169,7 @@ def test_another_services_events_on_the_same_topic_are_not_skipped(service):
 
 
 @on_redis
-def test_a_group_that_has_never_read_gets_what_its_first_worker_would_get(service):
+def test_a_group_that_has_never_read_needs_no_position(service):
     service.install()
     step = a_message(Step, 1)
     service.publish(step)
@@ -177,6 +177,41 @@ def test_a_group_that_has_never_read_gets_what_its_first_worker_would_get(servic
     service.application().migrate()
 
     assert service.stored("steps") == ids_of([step])
+
+
+@on_redis
+@pytest.mark.parametrize("engine", EVERY_DATABASE, indirect=True)
+def test_a_lost_position_must_be_set_first(service):
+    service.install()
+    read = a_message(Step, 1)
+    named = service.application(named=["steps", "mails"])
+    named.migrate()
+    with named:  # leaves a delivery from the topic, as the earlier release did
+        service.publish(read)
+        eventually(lambda: service.handled["steps"])
+    service.store_as_sent(read)
+    service.forget_migration()
+    service.execute("DELETE FROM durable_position")
+    app = service.application()
+
+    with redis.Redis.from_url(servers.redis_url()) as client:
+        streams = client.keys(f"{service.topic}:*")
+        ends = {stream: client.xinfo_stream(stream)["last-generated-id"] for stream in streams}
+        for stream in streams:
+            client.xgroup_destroy(stream, service.group)
+        unread = a_message(Step, 2)
+        service.publish(unread)
+
+        with pytest.raises(ConfigurationError, match=f"from {service.topic} at .* no position"):
+            app.migrate()
+        assert not is_migrated(service)
+        assert service.stored("steps") == ids_of([read])
+
+        for stream, end in ends.items():
+            client.xgroup_create(stream, service.group, end)
+    app.migrate()
+
+    assert service.stored("steps") == ids_of([read, unread])
 
 
 @on_redis

@@ -76,7 +76,7 @@ def test_an_event_is_awaited_between_its_receipt_and_its_deliveries(engine, monk
 def test_an_event_that_is_not_due_here_does_not_block(engine, arguments, options):
     app = on_rocketmq(engine, **arguments)
     app.subscriber("packing", event_type=Paid, **options)(lambda _: None)
-    app.create_topics()
+    app.create_topics(include_consumed=True)
 
     with app:
         pay_and_ship(app)

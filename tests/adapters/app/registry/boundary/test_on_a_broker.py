@@ -217,7 +217,7 @@ def test_a_shared_topic_delivers_what_was_not_stored_for_the_reader(
         assert warehouse.wait_until_idle(PATIENCE)
     routers = [
         collecting(received, Paid, topic=topic if names_topic else None),
-        collecting(received, Packed, "packed", topic=topic),
+        collecting(received, Packed, "packed", topic=topic, start="earliest"),
     ]
 
     with service(name, group=f"{topic}-{group}", routers=routers, **shared) as reader:

@@ -41,10 +41,10 @@ class Deployment:
             return {}
         return {"broker": servers.redis_url(), "topic": topic + self.suffix}
 
-    def app(self, topic=None, *, group="shop", settings=(), from_topic=None, **options):
+    def app(self, topic=None, *, group="shop", settings=(), from_topic=None, start=None, **options):
         router = Router()
 
-        @router.subscriber("note", topic=from_topic and from_topic + self.suffix)
+        @router.subscriber("note", topic=from_topic and from_topic + self.suffix, start=start)
         def note(event: Step):
             self.handled.append((group, event.label))
 

@@ -72,7 +72,7 @@ def test_processes_that_do_not_depend_on_the_destination_start(deployment):
     deployment.serve(deployment.app("orders", roles="write,relay"))
     script = deployment.start(deployment.app(roles=[]))
     deployment.start(deployment.app("other", roles="consume"))
-    audit = {"group": "audit", "settings": {"durable.served-elsewhere": "shop"}}
+    audit = {"group": "audit", "start": "now", "settings": {"durable.served-elsewhere": "shop"}}
     deployment.start(deployment.app("other", roles="consume", from_topic="orders", **audit))
 
     label = deployment.commit(script)

@@ -1,29 +1,26 @@
-"""A topic on each real broker, which can lose its messages or deliver them again."""
+"""A topic on each real broker, which can lose its messages."""
 
 import contextlib
 
 import amqp
-from confluent_kafka import ConsumerGroupTopicPartitions, TopicPartition
+from confluent_kafka import TopicPartition
 from confluent_kafka.admin import AdminClient, OffsetSpec
 
 from pragmatic_ddd_rabbitmq.broker_address import BrokerAddress
-from pragmatic_ddd_redis.topology import streams_of
-from pragmatic_ddd_rocketmq.topology import background_client
-from pragmatic_ddd_rocketmq_remoting.queues import queues_of
 from tests.services import admin, remoting
 from tests.support import servers
 from tests.support.shops.kafka import Topics
 from tests.support.shops.redis import a_client, forget, unique
-from tests.support.shops.rocketmq import name_servers
 
 _PARTITIONS = 2
 _DELETE_TOPIC_IN_BROKER = 215
 
 
 class Topic(contextlib.ExitStack):
-    """Without a broker, nothing can be lost or rewound."""
+    """Without a broker, nothing can be lost."""
 
     broker = None
+    can_be_read_again = True
 
     def __init__(self):
         super().__init__()
@@ -31,9 +28,6 @@ class Topic(contextlib.ExitStack):
         self.group = f"{self.name}-shop"
 
     def lose_messages(self):
-        pass
-
-    def rewind_group(self):
         pass
 
 
@@ -49,11 +43,6 @@ class RedisTopic(Topic):
         """The server has returned without its data."""
         forget(self._client, self.name)
 
-    def rewind_group(self):
-        for stream in filter(self._client.exists, streams_of(self.name, _PARTITIONS)):
-            for group in self._client.xinfo_groups(stream):
-                self._client.xgroup_setid(stream, group["name"], "0")
-
 
 class KafkaTopic(Topic):
     broker = "kafka"
@@ -65,15 +54,11 @@ class KafkaTopic(Topic):
         self.callback(lambda: _wait_for(self._admin.delete_topics([self.name])))
 
     def lose_messages(self):
-        _wait_for(self._admin.delete_records(self._positions(OffsetSpec.latest())))
+        _wait_for(self._admin.delete_records(self._ends()))
 
-    def rewind_group(self):
-        request = ConsumerGroupTopicPartitions(self.group, self._positions(OffsetSpec.earliest()))
-        _wait_for(self._admin.alter_consumer_group_offsets([request]))
-
-    def _positions(self, spec):
+    def _ends(self):
         partitions = [TopicPartition(self.name, number) for number in range(_PARTITIONS)]
-        found = self._admin.list_offsets(dict.fromkeys(partitions, spec))
+        found = self._admin.list_offsets(dict.fromkeys(partitions, OffsetSpec.latest()))
         return [
             TopicPartition(self.name, partition.partition, found[partition].result().offset)
             for partition in partitions
@@ -86,22 +71,18 @@ class RocketMqTopic(Topic):
     def __init__(self):
         super().__init__()
         admin.create_topic(self.name, queues=_PARTITIONS)
-        self._queues = queues_of(background_client(name_servers(), None), self.name)
 
     def lose_messages(self):
         """RocketMQ expires only whole files of all topics, so it loses the topic instead."""
         remoting.request(admin.broker_port(), _DELETE_TOPIC_IN_BROKER, {"topic": self.name})
         admin.create_topic(self.name, queues=_PARTITIONS)
 
-    def rewind_group(self):
-        for queue in self._queues:
-            queue.store_position(self.group, 0)
-
 
 class RabbitMqTopic(Topic):
     """A queue cannot be rewound, so only a resend repeats its messages."""
 
     broker = "rabbitmq"
+    can_be_read_again = False
 
     def __init__(self):
         super().__init__()

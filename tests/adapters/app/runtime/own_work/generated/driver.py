@@ -76,7 +76,8 @@ class Driver:
         self._has_lost_messages = True
 
     def rewind(self):
-        self._topic.rewind_group()
+        if self._consumes and self._topic.can_be_read_again:
+            self._app().seek(self._topic.name, to="earliest")
 
     def resend(self):
         """Resend the rows since the last pause, whose deliveries cannot have been purged."""
@@ -116,7 +117,9 @@ class Driver:
         for name, kinds in self._subscribers.items():
             router.subscriber(name, event_type=kinds)(self._handler(name))
         if self._consumes:
-            router.subscriber("payments", topic=self._topic.name)(self._note_payment)
+            # The service may have published before its first worker starts.
+            start = "earliest" if self._topic.can_be_read_again else None
+            router.subscriber("payments", topic=self._topic.name, start=start)(self._note_payment)
         if self._topic.broker is None:  # every sender then also runs the subscribers
             options = {"settings": _POLLING}
         else:
