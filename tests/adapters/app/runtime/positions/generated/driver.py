@@ -46,14 +46,13 @@ class Driver(contextlib.ExitStack):
     def publish(self, messages):
         if "lose_tail" not in self._orders.impossible:
             self._snapshots.append((self._orders.snapshot(), copy.deepcopy(self._model.partitions)))
-        labels = []
+        batch = self._model.publish(messages)
         with self._shop.session() as session, session.begin():
-            for kind, aggregate in messages:
-                labels.append(self._model.publish(kind, aggregate))
-                record(self._shop, session, labels[-1], EVENTS[kind])
+            for label, kind in batch.items():
+                record(self._shop, session, label, EVENTS[kind])
         assert self._shop.wait_until_idle(PATIENCE)
         self._wait_until(lambda: self._orders.ends() == self._model.ends(), "the broker has them")
-        return labels
+        return list(batch)
 
     def ignore(self, messages):
         """The last messages that the consumer reads before a pause leave no deliveries."""
@@ -103,8 +102,8 @@ class Driver(contextlib.ExitStack):
             for table in filter(rows.get, rows):
                 connection.execute(table.insert(), rows[table])
 
-    def expire(self, unread_counts):
-        self._model.expire(unread_counts)
+    def expire(self, unread_batches):
+        self._model.expire(unread_batches)
         self._orders.expire([partition.start for partition in self._model.partitions])
         self._snapshots.clear()
 

@@ -3,6 +3,7 @@
 A message is its label, whose first letter is its aggregate.
 """
 
+import bisect
 import collections
 import copy
 import itertools
@@ -21,10 +22,13 @@ class Partition:
     Attributes:
         labels: The messages by offset, including the expired ones.
         start: The offset of the first message that has not expired.
+        boundaries: The offsets between batches. The publisher can reorder the aggregates of a
+            batch, so only whole batches expire.
     """
 
     labels: list[str] = attrs.Factory(list)
     start: int = 0
+    boundaries: list[int] = attrs.Factory(lambda: [0])
 
 
 @attrs.define
@@ -50,22 +54,25 @@ class Model:
         self._kinds = {}
         self._numbers = itertools.count(1)
 
-    def publish(self, kind, aggregate):
-        label = f"{aggregate}{next(self._numbers)}"
-        self._kinds[label] = kind
-        if kind == "payment":
-            self._payments.append(label)
-        else:
-            number = next(number for number, own in enumerate(AGGREGATES) if aggregate in own)
-            self.partitions[number].labels.append(label)
-        return label
+    def publish(self, messages):
+        """Add a batch, and return the kind of each message by its label."""
+        batch = {f"{aggregate}{next(self._numbers)}": kind for kind, aggregate in messages}
+        self._kinds |= batch
+        self._payments += [label for label in batch if batch[label] == "payment"]
+        orders = [label for label in batch if batch[label] != "payment"]
+        for partition, aggregates in zip(self.partitions, AGGREGATES, strict=True):
+            if labels := [label for label in orders if label[0] in aggregates]:
+                partition.labels += labels
+                partition.boundaries.append(len(partition.labels))
+        return batch
 
-    def expire(self, unread_counts):
+    def expire(self, unread_batches):
         for partition, read, unread in zip(
-            self.partitions, self.database.read, unread_counts, strict=True
+            self.partitions, self.database.read, unread_batches, strict=True
         ):
-            start = min(len(read) + unread, len(partition.labels))
-            partition.start = max(partition.start, start)
+            read_batches = bisect.bisect(partition.boundaries, len(read)) - 1
+            expired = partition.boundaries[: read_batches + unread + 1]
+            partition.start = max([partition.start, *expired])
 
     def recreate(self):
         self.partitions = [Partition() for _ in AGGREGATES]

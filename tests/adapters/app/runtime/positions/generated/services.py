@@ -9,8 +9,7 @@ from pragmatic_ddd_app import Application, Router
 from tests.support.brokers.catalogue import broker
 from tests.support.durable.service import Base, Echo, Note, Step
 
-_POLLING = {"outbox.poll-interval": "50ms", "durable.poll-interval": "50ms"}
-_TAKEOVER = {"durable.lease": "2s"}
+_TAKEOVER = {"durable.lease": "2s", "durable.poll-interval": "200ms"}
 
 
 class Paid(DomainEvent, name="positions.paid"):
@@ -68,4 +67,4 @@ class Services:
 
     def _connection(self, settings):
         server = broker(self.broker)
-        return {"broker": server.url, "settings": {**server.settings, **_POLLING, **settings}}
+        return {"broker": server.url, "settings": {**server.settings, **settings}}

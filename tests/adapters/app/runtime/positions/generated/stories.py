@@ -18,7 +18,7 @@ _FAULTS = {
     "rewind_group": 1,
     "advance_group": 1,
 }
-# How many unread messages expire. With -1, the last message that was read remains.
+# How many unread batches expire. With -1, the last batch that was read remains.
 _UNREAD = (-1, 0, 0, 1, 100)
 
 

@@ -11,6 +11,7 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.background import periodic
+from pragmatic_ddd_app.positions import keeper
 from tests.adapters.app.runtime.positions.generated.brokers import (
     KafkaTopic,
     RedisTopic,
@@ -38,7 +39,10 @@ def seeds(topic_class, *, in_ci, total):
 
 @pytest.fixture(autouse=True)
 def _short_intervals(monkeypatch):
-    monkeypatch.setattr(periodic, "PURGE_INTERVAL", dt.timedelta(milliseconds=200))
+    interval = dt.timedelta(milliseconds=200)
+    monkeypatch.setattr(periodic, "PURGE_INTERVAL", interval)
+    monkeypatch.setattr(keeper, "RETRY_INTERVAL", interval)
+    monkeypatch.setattr(keeper, "CHECK_INTERVAL", 2 * interval)
 
 
 @pytest.mark.parametrize(
