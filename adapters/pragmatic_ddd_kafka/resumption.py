@@ -7,10 +7,18 @@ its new cursor is open, and the member then rejoins its group.
 
 import time
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 import attrs
-from confluent_kafka import OFFSET_END, Consumer, KafkaError, Message, TopicPartition
+from confluent_kafka import (
+    OFFSET_END,
+    Consumer,
+    KafkaError,
+    KafkaException,
+    Message,
+    TopicPartition,
+)
 
 from pragmatic_ddd.ports.consumer import ILanes
 from pragmatic_ddd.ports.positions import Cursor, ICursors
@@ -25,6 +33,7 @@ PROPERTIES: Final[Properties] = {
 _END_OF_PARTITION: Final = KafkaError._PARTITION_EOF  # noqa: SLF001 - a public constant
 _OUT_OF_RANGE: Final = KafkaError._AUTO_OFFSET_RESET  # noqa: SLF001 - a public constant
 _WAIT_SECONDS: Final = 0.1
+_COORDINATOR_SECONDS: Final = 1.0
 
 
 @attrs.frozen(kw_only=True)
@@ -68,6 +77,25 @@ class Resumption:
             else:
                 partition.cursor.close()
         return True
+
+    def check_topics(self, client: Consumer, partitions: Collection[AssignedPartition]) -> None:
+        """Close the cursors of idle partitions whose new records may be those of another topic.
+
+        The client continues in a recreated topic without an error, if that already has enough
+        records. But the group's offsets were deleted with the old one.
+        """
+        idle = {
+            partition.id: cursor
+            for partition in partitions
+            if (cursor := partition.cursor) and partition.committed == cursor.position.offset
+        }
+        if not idle:
+            return
+        wanted = [TopicPartition(*partition_id) for partition_id in idle]
+        with suppress(KafkaException):  # records are also handled while the coordinator is down
+            for found in client.committed(wanted, timeout=_COORDINATOR_SECONDS):
+                if found.error is None and found.offset < 0:
+                    idle[found.topic, found.partition].close()
 
     def update(self, partitions: Collection[AssignedPartition]) -> bool:
         """Follow the cursors after a poll, and return whether the member must rejoin its group."""

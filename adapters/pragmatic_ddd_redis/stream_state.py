@@ -12,7 +12,7 @@ import attrs
 from pragmatic_ddd.application.diagnosis import counted
 from pragmatic_ddd.application.events.topic_log import Gap, replaced
 from pragmatic_ddd.ports.positions import Position
-from pragmatic_ddd_redis.entry_ids import BEGINNING, parse_id
+from pragmatic_ddd_redis.entry_ids import BEGINNING, before, parse_id
 
 _NO_ENTRY: Final = "~"  # marks an id that only separates the read entries from the others
 
@@ -71,8 +71,9 @@ class StreamState:
             was_deleted = parse_id(self.highest_deleted_id) >= last
             return None if was_deleted or position.last_id.startswith(_NO_ENTRY) else is_missing
         if self.added is None:
+            is_adjacent = self.first_id is not None and before(self.first_id) == last_id
             reason = f"the entries of {name} after id {last_id.decode()} may have expired unread"
-            return Gap(reason, is_expiry=True) if position.last_id else None
+            return Gap(reason, is_expiry=True) if position.last_id and not is_adjacent else None
         if self.removed > position.offset:
             expired = counted(self.removed - position.offset, "message")
             reason = f"{expired} of {name} expired unread (after id {last_id.decode()})"

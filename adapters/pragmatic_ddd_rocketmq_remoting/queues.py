@@ -87,6 +87,21 @@ class Queue:
                 raise RemotingError(f"cannot read {self} at offset {offset} ({response.error})")
             offset = following
 
+    def misreads_offset_0(self, group: str) -> bool:
+        """Return whether the broker sends something else in place of the message at offset 0.
+
+        Once a broker's very first message has expired, RocketMQ 4 sends as many bytes from the
+        beginning of its oldest file.
+        """
+        fields = self._fields | pull_fields(group, 0) | {"maxMsgNums": "1"}
+        response = self.client.call(
+            self.broker, RequestCode.PULL_MESSAGE, fields, allowed=NO_MESSAGES
+        )
+        try:
+            return any(message.offset != 0 for message in decode_messages(response.body))
+        except ValueError:
+            return True
+
     def append(self, body: bytes, properties: Mapping[str, str]) -> None:
         """Store a message, and return when readers can see it."""
         response = self._send(body, properties, allowed=[ResponseCode.MESSAGE_ILLEGAL])

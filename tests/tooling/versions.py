@@ -59,7 +59,7 @@ _REDIS_TESTS = (
     "tests/adapters/redis/test_diagnosis.py",
     f"tests/adapters/redis/test_durability.py::{_SYNCED_TEST}",
     "tests/adapters/redis/test_lag.py",
-    "tests/adapters/redis/test_lost_group.py",
+    "tests/adapters/redis/test_positions.py",
     "tests/adapters/redis/test_producer.py",
     "tests/adapters/redis/test_reader.py",
     "tests/adapters/redis/test_trimming.py",

@@ -289,6 +289,7 @@ class BrokerReader:
                 continue
             for reader in self._readers.values():
                 if reader.pull_id == frame.request_id:
+                    reader.check_topic(session, frame)
                     reader.receive(frame)
 
     def _serve(self, session: GroupSession, request: Response) -> None:

@@ -263,6 +263,15 @@ class QueueReader:
         self.pull_id = session.start_pull(self.queue, self.position.pulled.offset, waits=waits)
         self._pull_at = now + _PULL_TIMEOUT_SECONDS
 
+    def check_topic(self, session: GroupSession, response: Response) -> None:
+        """Discard an idle cursor if the new messages may be those of a recreated topic.
+
+        A long poll outlasts the deletion of its topic, but the group's offset does not.
+        """
+        has_messages = response.code == ResponseCode.SUCCESS
+        if has_messages and self._cursor is not None and self._is_committed:
+            self.synchronize(session)
+
     def receive(self, response: Response) -> None:
         """Process the response to the open pull request. An invalid one changes no offset."""
         self.pull_id = None
