@@ -5,14 +5,16 @@ group has reported those offsets to the broker.
 """
 
 from confluent_kafka import ConsumerGroupTopicPartitions, KafkaError, KafkaException, TopicPartition
-from confluent_kafka.admin import OffsetSpec
 
 from pragmatic_ddd_redis.topology import streams_of
+from pragmatic_ddd_rocketmq.topology import background_client
+from pragmatic_ddd_rocketmq_remoting.queues import queues_of
 from tests.adapters.app.runtime.own_work.generated import brokers
 from tests.adapters.app.runtime.positions.generated.model import AGGREGATES
 from tests.services import admin, remoting
 from tests.support import servers
 from tests.support.shops.kafka import Topics
+from tests.support.shops.rocketmq import name_servers
 from tests.support.waiting import eventually
 
 _PARTITIONS = len(AGGREGATES)
@@ -64,9 +66,9 @@ class RedisTopic(brokers.RedisTopic):
         for stream in filter(self._groups, self._streams):
             self._client.xgroup_destroy(stream, self.group)
 
-    def advance_group(self):
+    def move_group(self, to):
         for stream in filter(self._groups, self._streams):
-            self._client.xgroup_setid(stream, self.group, "$")
+            self._client.xgroup_setid(stream, self.group, "$" if to == "end" else "0")
 
     def _groups(self, stream):
         return self._client.xinfo_groups(stream) if self._client.exists(stream) else []
@@ -74,7 +76,7 @@ class RedisTopic(brokers.RedisTopic):
 
 class KafkaTopic(brokers.KafkaTopic):
     impossible = ("lose_tail",)  # it takes a second broker
-    only_in_pause = ("delete_group", "rewind_group", "advance_group")
+    only_in_pause = ("delete_group", "move_group")
     has_id = True
 
     def __init__(self):
@@ -82,7 +84,7 @@ class KafkaTopic(brokers.KafkaTopic):
         self._topics = Topics(servers.kafka_bootstrap())
 
     def ends(self):
-        return [position.offset for position in self._positions(OffsetSpec.latest())]
+        return [position.offset for position in self._ends()]
 
     def is_consumed(self):
         return self._topics.committed(self.group, self.name) == dict(enumerate(self.ends()))
@@ -104,8 +106,10 @@ class KafkaTopic(brokers.KafkaTopic):
             if error.args[0].code() != KafkaError.GROUP_ID_NOT_FOUND:  # deleted twice in a pause
                 raise
 
-    def advance_group(self):
-        request = ConsumerGroupTopicPartitions(self.group, self._positions(OffsetSpec.latest()))
+    def move_group(self, to):
+        beginnings = [TopicPartition(self.name, number, 0) for number in range(_PARTITIONS)]
+        offsets = self._ends() if to == "end" else beginnings
+        request = ConsumerGroupTopicPartitions(self.group, offsets)
         self._admin.alter_consumer_group_offsets([request])[self.group].result()
 
 
@@ -113,6 +117,10 @@ class RocketMqTopic(brokers.RocketMqTopic):
     impossible = ("lose_tail", "expire")  # it expires only whole files of all topics
     only_in_pause = ()
     has_id = False
+
+    def __init__(self):
+        super().__init__()
+        self._queues = queues_of(background_client(name_servers(), None), self.name)
 
     def ends(self):
         return [queue.offsets().stop for queue in self._queues]
@@ -127,6 +135,6 @@ class RocketMqTopic(brokers.RocketMqTopic):
         fields = {"groupName": self.group, "cleanOffset": "true"}
         remoting.request(admin.broker_port(), remoting.RequestCode.DELETE_SUBSCRIPTIONGROUP, fields)
 
-    def advance_group(self):
+    def move_group(self, to):
         for queue in self._queues:
-            queue.store_position(self.group, queue.offsets().stop)
+            queue.store_position(self.group, queue.offsets().stop if to == "end" else 0)

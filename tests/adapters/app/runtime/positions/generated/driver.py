@@ -123,11 +123,8 @@ class Driver(contextlib.ExitStack):
     def delete_group(self):
         self._orders.delete_group()
 
-    def rewind_group(self):
-        self._orders.rewind_group()
-
-    def advance_group(self):
-        self._orders.advance_group()
+    def move_group(self, to):
+        self._orders.move_group(to)
 
     def catch_up(self):
         """The consumer stops at a gap, and only there. In the end, it has handled everything."""

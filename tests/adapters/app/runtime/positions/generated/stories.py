@@ -15,8 +15,7 @@ _FAULTS = {
     "lose_tail": 3,
     "recreate": 1,
     "delete_group": 1,
-    "rewind_group": 1,
-    "advance_group": 1,
+    "move_group": 2,
 }
 # How many unread batches expire. With -1, the last batch that was read remains.
 _UNREAD = (-1, 0, 0, 1, 100)
@@ -68,6 +67,8 @@ class StoryGenerator:
             return name, [self.chance.choice(_UNREAD) for _ in AGGREGATES]
         if name == "lose_tail":
             return name, self.chance.choice((1, 1, 2, 3))
+        if name == "move_group":
+            return name, self.chance.choice(("beginning", "end"))
         return (name,)
 
     def _publish(self):
