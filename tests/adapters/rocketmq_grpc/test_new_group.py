@@ -77,6 +77,7 @@ def test_seek_places_only_a_new_group(topic):
         group,
         sa.create_engine("sqlite://"),
         metadata=sa.MetaData(),
+        events=[OrderPaid],
         broker=broker_named("rocketmq_grpc").url,
         topic=topic,
         settings={"rocketmq-grpc.name-server": name_server},
