@@ -89,7 +89,7 @@ def test_topic_and_group_can_come_from_the_ports_and_the_settings(engine, server
 
     app = create_app(engine, server.url, ports=ports, topic=None, settings=settings)
 
-    assert [result.name for result in app.create_topics()] == [
+    assert [result.name for result in app.create_topics(include_consumed=True)] == [
         "chosen",
         "tally",
         "team-dead-letter",
