@@ -42,8 +42,8 @@ def seek(
     new offset, and asks for confirmation. In Python, call `app.seek(topic, to=...)`.
 
     `after-gap` moves only the partitions that have a gap, each to the first message that the
-    service has not read. Without a gap, it changes nothing. Only the topic's publisher can send the
-    missing events again.
+    service has not read, or shortly before it. Without a gap, it changes nothing. Only the topic's
+    publisher can send the missing events again.
 
     `earliest` moves every partition to its oldest message, and `now` to its end, which skips all
     unread messages. A time moves it to its first message at or after that time. Each of them also

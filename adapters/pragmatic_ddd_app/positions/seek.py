@@ -94,7 +94,7 @@ class TopicSeek:
             for name in reasons:
                 place = _place_after_gap(old[name], live.get(name))
                 # A partition that no longer exists keeps its position, and only its gap ends.
-                new[name] = old[name] if place is None else locate(place).get(name, old[name])
+                new[name] = locate(place).get(name, old[name])
             return _Plan(self._with_first_positions(log, stored, new), _changes(old, new, reasons))
 
     def _with_first_positions(
@@ -163,10 +163,12 @@ def _checked_target(to: object) -> _Target:
     raise ValueError(problem) if isinstance(to, str) else TypeError(problem)
 
 
-def _place_after_gap(position: Position, gap: Gap | None) -> Start | int | None:
-    """Return where the first unread message is, or ``None`` if it is at the position."""
-    if gap is None and position.last_id:  # the broker has recovered its messages
-        return None
+def _place_after_gap(position: Position, gap: Gap | None) -> Start | int:
+    """Return a place at or shortly before the first unread message.
+
+    A recorded gap can stop showing, as when a Kafka marker takes the last offset that was read. The
+    position could then skip new messages, whereas a subscriber drops a repeated one.
+    """
     if (gap is not None and gap.is_expiry) or not position.last_id or position.last_ms is None:
         return "earliest"
     return position.last_ms

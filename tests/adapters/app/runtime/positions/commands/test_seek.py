@@ -92,7 +92,7 @@ def test_only_the_partitions_with_a_gap_change(shop, new_engine, database):
     assert rows(database, intact) == before != []
 
 
-def test_a_position_is_kept_if_the_broker_has_recovered(shop, new_engine):
+def test_a_gap_that_no_longer_shows_goes_back_to_the_last_message_read(shop, new_engine):
     shop.publish("a1")
     read(shop, new_engine(), "a1")
     shop.publish("a2")
@@ -101,7 +101,7 @@ def test_a_position_is_kept_if_the_broker_has_recovered(shop, new_engine):
         wait_for_gap(worker)
     shop.client.rename(f"{shop.topic}-away", shop.topic)
 
-    assert moves(shop.consumer(new_engine()).seek(shop.topic, to="after-gap")) == [(1, 1)]
+    assert moves(shop.consumer(new_engine()).seek(shop.topic, to="after-gap")) == [(1, 0)]
 
     read(shop, new_engine(), "a1 a2")
 
