@@ -6,8 +6,8 @@ If it is too large, the writer shortens the error, then tries gzip, then omits t
 The key and the value are never truncated. If any header name is not UTF-8, all original headers are
 lost.
 
-A record that is too large both to be received and to be copied stays only in its own topic. Its
-dead letter has just the added headers, which locate it.
+A record that cannot be copied stays only in its own topic, if it is too large to be received or is
+not an event. Its dead letter has just the added headers, which locate it.
 """
 
 import datetime as dt
@@ -18,7 +18,7 @@ import attrs
 
 from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.events import Failure
-from pragmatic_ddd.application.events.consumption import is_final
+from pragmatic_ddd.application.events.consumption import is_final, is_not_an_event
 from pragmatic_ddd.application.events.dead_letter_headers import dead_letter_headers
 from pragmatic_ddd.application.events.wire_format import MAX_RECEIVED_BYTES
 from pragmatic_ddd_kafka.errors import NotConfirmedError, RejectedMessageError
@@ -47,6 +47,14 @@ class DeadLetterWriter:
         if len(record.value or b"") > MAX_RECEIVED_BYTES and is_final(failure.error):
             self._send_oversized(record, failure)
             return
+        try:
+            self._send_copy(record, failure)
+        except RejectedMessageError:
+            if not is_not_an_event(failure.error):
+                raise
+            self._send_location(record, failure)
+
+    def _send_copy(self, record: ReceivedRecord, failure: Failure) -> None:
         with suppress(RejectedMessageError):
             self.producer.send(self._letter(record, failure))
             return
@@ -68,8 +76,13 @@ class DeadLetterWriter:
             with suppress(RejectedMessageError, NotConfirmedError):  # it may always time out
                 send(self._letter(record, failure))
                 return
-        # Without the event's attributes, so that a redrive cannot deliver it without its body.
-        letter = self._letter(attrs.evolve(record, value=b"", headers=[]), failure)
+        self._send_location(record, failure)
+
+    def _send_location(self, record: ReceivedRecord, failure: Failure) -> None:
+        # Without the event's attributes and the details of a foreign message, so that a redrive
+        # cannot deliver it without its value.
+        without_details = Failure(error=failure.error, attempts=failure.attempts)
+        letter = self._letter(attrs.evolve(record, value=b"", headers=[]), without_details)
         self.producer.send(letter)
         _misuse.always("dead-letter-too-large").warn(
             "record %s was dead-lettered without its value, which could not be copied; read it "

@@ -24,7 +24,6 @@ _ANY_TOPIC: Final = "topic"
 _RABBITMQ_FRAME_BYTES: Final = 128 * 1024  # the server's default, which it advises not to change
 _KAFKA_BATCH_OVERHEAD_BYTES: Final = 128
 _KAFKA_HEADER_OVERHEAD_BYTES: Final = 6  # the lengths of its name and value
-_LINE_OVERHEAD_BYTES: Final = 4  # as in "name: value\r\n"
 # A character takes up to 12 bytes once it is percent-encoded, and each header adds punctuation.
 _MAX_BYTES_PER_CHARACTER: Final = 32
 # The longest values of the headers that the store adds to an encoded event.
@@ -111,11 +110,10 @@ def _limit_of(manager: "BrokerEventManager") -> _Limit | None:
 def _adapter_problem(
     limit_bytes: int, message: OutboxMessage, manager: "BrokerEventManager"
 ) -> str | None:
-    from pragmatic_ddd.application.consumer.wire_message import headers_of
+    from pragmatic_ddd.application.consumer.wire_message import header_bytes, headers_of
 
     attributes, _ = attributes_and_body(message, source=manager.source)
-    headers = headers_of(attributes).items()
-    size_bytes = sum(len(name) + len(value) + _LINE_OVERHEAD_BYTES for name, value in headers)
+    size_bytes = header_bytes(headers_of(attributes))
     if size_bytes <= limit_bytes:
         return None
     return f"{size_bytes} bytes, but the adapter's largest_header_bytes is {limit_bytes}"

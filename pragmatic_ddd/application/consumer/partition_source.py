@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import math
 import threading
 import time
 import uuid
@@ -11,7 +12,9 @@ from typing import Final, Protocol
 
 import attrs
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd._plain_text import escape_controls, short_repr, shortened
+from pragmatic_ddd.application.consumer.adapter_config import BrokerAdapterConfig
 from pragmatic_ddd.application.consumer.adapter_connection import (
     AdapterConnection,
     ConnectionLostError,
@@ -20,16 +23,20 @@ from pragmatic_ddd.application.consumer.adapter_connection import (
 from pragmatic_ddd.application.consumer.wire_message import (
     WireMessage,
     attributes_in,
+    header_bytes,
     header_value,
     undecodable_header,
 )
 from pragmatic_ddd.application.events import wire_format as wire
+from pragmatic_ddd.application.events.consumption import is_not_an_event
 from pragmatic_ddd.application.events.dead_letter_headers import dead_letter_headers
 from pragmatic_ddd.application.events.formats import restored
 from pragmatic_ddd.application.inputs.arguments import safe_repr
 from pragmatic_ddd.errors import EventDeserializationError, SourceUnavailableError
 from pragmatic_ddd.ports.consumer import Failure, ILanes, InboundMessage
 from pragmatic_ddd.ports.foreign_message import ForeignMessage
+
+_misuse = MisuseLog(__name__)
 
 _WAIT_SECONDS: Final = 0.5
 _MIN_POLL_SECONDS: Final = 0.05  # for an adapter whose `receive` does not wait
@@ -105,6 +112,7 @@ class PartitionSource:
     """
 
     adapter: IMovesMessages
+    config: BrokerAdapterConfig
     connection: AdapterConnection
     topic: str
     partition: int
@@ -178,10 +186,19 @@ class PartitionSource:
         details = {**dead_letter_headers(failure), "dead_letter_topic": self.topic}
         added_headers = {name: header_value(text) for name, text in details.items()}
         letter = WireMessage({**original.headers, **added_headers}, original.body)
+        omits_content = is_not_an_event(failure.error) and self._exceeds_limits(original)
+        if omits_content:  # the broker may never accept the copy; the error has the message's id
+            letter = WireMessage(added_headers, b"")
         topic, partition, _ = self.dead_letters.position
         number = self.connection.current()
         self.dead_letters.ensure(number)  # some brokers discard what no group has subscribed to
         confirmed_id(self.connection.call(self.adapter.send, topic, partition, letter, on=number))
+        if omits_content:
+            _misuse.always("dead-letter-too-large").warn(
+                "%s was dead-lettered without its body and headers, which exceed the adapter's "
+                "limits; read it from its topic before it expires there",
+                message.description,
+            )
 
     def wake(self) -> None:
         """Do nothing, because the adapter's ``receive`` returns within a second."""
@@ -192,6 +209,11 @@ class PartitionSource:
     @property
     def _position(self) -> tuple[str, int, str]:
         return self.topic, self.partition, self.group
+
+    def _exceeds_limits(self, message: WireMessage) -> bool:
+        body_limit = self.config.largest_body_bytes or math.inf
+        header_limit = self.config.largest_header_bytes or math.inf
+        return len(message.body) > body_limit or header_bytes(message.headers) > header_limit
 
     def _inbound_of(
         self, messages: Sequence[WireMessage], number: int

@@ -49,6 +49,13 @@ def headers_of(attributes: Mapping[str, str]) -> dict[str, str]:
     return {_PREFIX + name: header_value(value) for name, value in attributes.items()}
 
 
+def header_bytes(headers: Mapping[str, str]) -> int:
+    """Return the size of headers as lines of ``name: value``."""
+    return sum(
+        len(f"{name}: {value}\r\n".encode(errors="replace")) for name, value in headers.items()
+    )
+
+
 def attributes_in(headers: Mapping[str, str]) -> dict[str, str]:
     """Return the CloudEvents attributes among the headers. Some brokers change a name's case."""
     return {

@@ -7,7 +7,7 @@ import pytest
 from confluent_kafka import Producer
 
 from pragmatic_ddd.application.events.wire_format import MAX_RECEIVED_BYTES
-from tests.support.shops.kafka import eventually, unique
+from tests.support.shops.kafka import an_event_manager, eventually, unique
 from tests.support.warning_codes import warning_codes
 
 pytestmark = pytest.mark.service("kafka")
@@ -66,3 +66,25 @@ def test_an_oversized_record_that_cannot_be_copied_leaves_its_location(stage, ca
     assert "ce_type" not in added
     assert (added["dead_letter_topic"], added["dead_letter_offset"]) == (stage.topic.encode(), b"0")
     assert "dead-letter-too-large" in warning_codes(caplog)
+
+
+@pytest.mark.parametrize(
+    ("size_bytes", "has_value"), [(100, True), (2 * LIMIT, False), (MAX_RECEIVED_BYTES + 1, False)]
+)
+def test_a_record_that_is_not_an_event_never_blocks_its_partition(stage, size_bytes, has_value):
+    stage.topic, stage.group = unique("events"), unique("shop")
+    letters = f"{stage.group}-dead-letter"
+    stage.topics.create(stage.topic, partitions=1, max_message_bytes="20000000")
+    stage.topics.create(letters, partitions=1, max_message_bytes=str(LIMIT))
+    producer = Producer({"bootstrap.servers": stage.topics.servers, "message.max.bytes": 20000000})
+    producer.produce(stage.topic, random.Random(0).randbytes(size_bytes))
+    assert producer.flush(30) == 0
+
+    stage.join()
+
+    eventually(lambda: stage.committed() == 1, seconds=30)
+    events = an_event_manager(stage.topic, consumer_group=stage.group)
+    (letter,) = events.dead_letter_queue().read()
+    assert bool(letter.payload) is has_value
+    assert (letter.problem is None) is has_value  # a redrive must not send an empty value
+    assert letter.headers["dead_letter_offset"] == "0"

@@ -11,6 +11,7 @@ from pragmatic_ddd_sqlalchemy import create_sqlite_engine
 from tests.examples.nats_adapter.service import Counted, applied_numbers, count, publish
 from tests.examples.nats_adapter.test_application import plain_client, ready_app
 from tests.support.waiting import eventually
+from tests.support.warning_codes import warning_codes
 
 pytestmark = pytest.mark.service("nats")
 
@@ -85,3 +86,29 @@ def test_an_id_that_is_not_utf_8_becomes_a_dead_letter(engine, server):
     assert applied_numbers(engine) == {1: [2]}
     assert letter.headers["ce-id"] == "%FF"
     assert "UTF-8" in letter.headers["dead_letter_error"]
+
+
+@pytest.mark.parametrize(
+    "message",
+    [WireMessage({}, b"x" * (1024 * 1024 - 50)), WireMessage({"note": "x" * 65_400}, b"text")],
+    ids=["body", "headers"],
+)
+def test_a_large_message_that_is_not_an_event_does_not_block_the_next(
+    engine, server, message, caplog
+):
+    app = ready_app(engine, server)
+    headers = {"ce-specversion": "1.0", "ce-type": Counted.event_type, "ce-id": "1"}
+    event = WireMessage(headers, b'{"aggregate_id": "1", "number": 1}')
+
+    with app, plain_client(server) as (client, connection):
+        connection.call(client.send, "tally", 0, message)
+        connection.call(client.send, "tally", 0, event)
+        eventually(lambda: applied_numbers(engine) == {1: [1]}, seconds=20)
+
+        position = ("tally-dead-letter", 0, "operator")
+        connection.call(client.subscribe, *position)
+        (letter,) = connection.call(client.receive, *position)
+
+    assert letter.body == b""
+    assert "message%201%20of%20tally/0" in letter.headers["dead_letter_error"]
+    assert "dead-letter-too-large" in warning_codes(caplog)
