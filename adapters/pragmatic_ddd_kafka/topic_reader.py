@@ -29,12 +29,16 @@ class TopicReader:
 
     def partitions(self) -> list[int]:
         """Return the topic's partitions; none if it does not exist."""
+        return sorted(self.leaders())
+
+    def leaders(self) -> dict[int, int]:
+        """Return the id of each partition's leader, which is negative if it has none."""
         seconds = self.timeout.total_seconds()
         self.client.poll(0)  # older clients call the OAuth callback only when polled
         found = self.client.list_topics(self.topic, timeout=seconds).topics[self.topic]
         if found.error is not None and found.error.code() != KafkaError.UNKNOWN_TOPIC_OR_PART:
             raise KafkaException(found.error)
-        return sorted(found.partitions)
+        return {number: partition.leader for number, partition in found.partitions.items()}
 
     def offsets(self) -> dict[int, range]:
         """Return the current offsets of each partition that has records."""

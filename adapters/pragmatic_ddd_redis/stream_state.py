@@ -16,6 +16,12 @@ from pragmatic_ddd_redis.entry_ids import BEGINNING, before, parse_id
 
 _NO_ENTRY: Final = "~"  # marks an id that only separates the read entries from the others
 
+OLDEST: Final = "oldest"
+"""The ``last_id`` of a position that is before whichever entry is the oldest at its first read.
+
+A stream with a length limit would trim a particular entry before the consumer could read it.
+"""
+
 
 def position_at(entry_id: bytes, offset: int, *, is_entry: bool = True) -> Position:
     """Return the position after an id."""
@@ -28,6 +34,8 @@ def position_at(entry_id: bytes, offset: int, *, is_entry: bool = True) -> Posit
 
 def id_of(position: Position) -> bytes:
     """Return the id after which a position's unread entries are."""
+    if position.last_id == OLDEST:
+        return BEGINNING
     return position.last_id.removeprefix(_NO_ENTRY).encode() or BEGINNING
 
 
@@ -61,7 +69,7 @@ class StreamState:
         last_id = id_of(position)
         last = parse_id(last_id)
         name = f"stream {stream}"
-        if self.has_entry or self.highest_id == last_id:
+        if self.has_entry or self.highest_id == last_id or position.last_id == OLDEST:
             return None
         if parse_id(self.highest_id) < last:
             ends = f"{name} ends at id {self.highest_id.decode()}"

@@ -19,6 +19,7 @@ from pragmatic_ddd.application.outbox.destination.identity import Destination
 from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError
 from pragmatic_ddd_app.administration import Administration
 from pragmatic_ddd_app.doctor.destination_checks import own_destination
+from pragmatic_ddd_app.migration.adoption import broker_positions
 from pragmatic_ddd_app.migration.broker_backlog import BrokerBacklog
 from pragmatic_ddd_app.migration.former_routes import first_missing_send, read_former_routes
 from pragmatic_ddd_app.migration.heartbeats import read_heartbeats, time_until_quiet
@@ -27,6 +28,7 @@ from pragmatic_ddd_app.registry.subscriptions import Subscriptions
 from pragmatic_ddd_app.wiring.format_record import STORED_FORMAT, FormatRecord
 from pragmatic_ddd_app.wiring.outbox import Wiring
 from pragmatic_ddd_sqlalchemy.backends.selection import transactions_of
+from pragmatic_ddd_sqlalchemy.deliveries.positions import PositionRows
 from pragmatic_ddd_sqlalchemy.errors import is_unique_violation, translated
 from pragmatic_ddd_sqlalchemy.statements.table_access import has_tables
 from pragmatic_ddd_sqlalchemy.statements.table_sql import database_time
@@ -73,6 +75,8 @@ class Migration:
             self._change_tables()
             self._insert(functools.partial(self._record_destination, destination))
             backlog = self._receive_backlog()
+            if not self.skip_broker:
+                self._adopt_positions()
             self._record_format()
             if backlog is not None:
                 # Only now, because a repeated run would read a topic without a position again.
@@ -177,6 +181,12 @@ class Migration:
                 since.isoformat(timespec="seconds"),
             )
         return backlog
+
+    def _adopt_positions(self) -> None:
+        rows = PositionRows(self.subscriptions.durable.tables, self.subscriptions.durable.group)
+        manager = self.wiring.messaging.inspected
+        for topic, positions in broker_positions(manager, self.subscriptions):
+            self._insert(functools.partial(rows.add_topic, topic=topic, positions=positions))
 
     def _record_format(self) -> None:
         wiring = self.wiring

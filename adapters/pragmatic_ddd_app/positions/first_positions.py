@@ -6,17 +6,41 @@ from pragmatic_ddd.ports.positions import Position, Start
 
 
 def first_positions(log: TopicLog, topic: str, start: Start | None) -> dict[str, Position]:
-    """Return the broker's positions for the group, and the subscribers' choice where it has none.
+    """Return the broker's positions for the group, or the subscribers' choice if it has none.
 
     Raises:
-        ConfigurationError: The group is new, the topic has messages, and nobody has chosen.
+        ConfigurationError: It is not known which of the topic's messages the service wants.
     """
-    committed = log.committed()
+    if committed := log.committed():
+        return adopted_positions(log, topic, committed, start)
     # Located before the check, so that it skips no message that arrives in between.
     chosen = log.locate(start or "earliest")
-    if start is None and not committed and log.has_messages():
+    if start is None and log.has_messages():
         raise ConfigurationError([f"{undecided_start(topic)}: {choose_start(topic)}"])
-    return chosen | committed
+    return chosen
+
+
+def adopted_positions(
+    log: TopicLog, topic: str, committed: dict[str, Position], start: Start | None
+) -> dict[str, Position]:
+    """Complete a group's positions. It has none in a partition where it has handled nothing.
+
+    Raises:
+        ConfigurationError: Such a partition has messages that the group may have chosen to skip.
+    """
+    earliest = log.locate("earliest")
+    unread = earliest.keys() - committed.keys()
+    if unread and start == "now":
+        times = [position.last_ms for position in committed.values() if position.last_ms]
+        recent = log.locate(min(times) if times else "now")
+        if any(recent[name].offset > earliest[name].offset for name in unread):
+            problem = (
+                f"the group has a position in only some partitions of topic {topic}, and the "
+                f"others have older messages: run `pragmatic-ddd topics seek {topic} --to TIME` "
+                "with a time shortly before the last message that the service has read"
+            )
+            raise ConfigurationError([problem])
+    return earliest | committed
 
 
 def undecided_start(topic: str) -> str:

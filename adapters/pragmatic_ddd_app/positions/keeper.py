@@ -18,6 +18,7 @@ import sqlalchemy as sa
 from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.application.background.periodic import PeriodicRunner, PeriodicTask, Reminder
 from pragmatic_ddd.application.events.positions import GroupPositions
+from pragmatic_ddd.application.events.topic_log import Gap
 from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd.application.logs.permanent_failures import failure_level
 from pragmatic_ddd.errors import ConfigurationError, InfrastructureError, OutboxStoreError
@@ -161,7 +162,9 @@ class PositionKeeper:
             row = stored.get(cursor.topic, {}).get(cursor.partition)
             if row is None or row.epoch != cursor.epoch or row.position.offset < offset:
                 cursor.close()
-        for topic in sorted({*self._starts, *(cursor.topic for cursor in cursors)}):
+        for topic in sorted(
+            {*self._starts, *self._problems, *(cursor.topic for cursor in cursors)}
+        ):
             if self._is_stopping.is_set():
                 return
             of_topic = [cursor for cursor in cursors if cursor.topic == topic]
@@ -186,14 +189,19 @@ class PositionKeeper:
         pending = [cursor for cursor in cursors if not (cursor.is_open or cursor.is_closed)]
         if pending:
             names = {cursor.partition for cursor in pending}
-            partitions = self._verified(topic, self._with_rows_for(names, topic, partitions), names)
-            if self._stop_at_gaps(topic, partitions, cursors):
+            partitions = self._with_rows_for(names, topic, partitions)
+            with self._broker.open(topic) as log:
+                offline = names & log.offline_partitions()
+                checked = (names - offline) & partitions.keys()
+                gaps = log.gaps({name: partitions[name].position for name in checked})
+            if self._stop_at_gaps(topic, self._with_gaps(topic, partitions, gaps), cursors):
                 return
             for cursor in pending:
-                if (row := partitions.get(cursor.partition)) is None:  # cleared meanwhile
-                    self._wake()
-                else:
+                if cursor.partition in checked:
+                    row = partitions[cursor.partition]
                     cursor.open(row.position, row.epoch)
+            if unchecked := sorted(names - checked):
+                raise InfrastructureError(f"partitions are unavailable: {', '.join(unchecked)}")
         if self._problems.pop(topic, None):
             self._reminders.pop(topic, None)
             _logger.info("group %s reads topic %s", self._rows.group, topic)
@@ -207,11 +215,10 @@ class PositionKeeper:
             self._insert(self._rows.add, topic, {name: Position(0)})
         return self._read().get(topic, {}) if missing else partitions
 
-    def _verified(self, topic: str, partitions: _Partitions, names: Collection[str]) -> _Partitions:
-        """Return the topic's rows, after comparing those of these partitions with the broker."""
-        positions = {name: row.position for name, row in partitions.items() if name in names}
-        with self._broker.open(topic) as log:
-            gaps = log.gaps(positions)
+    def _with_gaps(
+        self, topic: str, partitions: _Partitions, gaps: Mapping[str, Gap]
+    ) -> _Partitions:
+        """Record gaps, and return the topic's rows with them."""
         if not gaps:
             return partitions
 

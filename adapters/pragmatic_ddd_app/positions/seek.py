@@ -92,7 +92,7 @@ class TopicSeek:
             locate = functools.cache(log.locate)
             new = {}
             for name in reasons:
-                place = _place_after_gap(old[name], live.get(name))
+                place = _place_after_gap(self._topic, old[name], live.get(name))
                 # A partition that no longer exists keeps its position, and only its gap ends.
                 new[name] = locate(place).get(name, old[name])
             return _Plan(self._with_first_positions(log, stored, new), _changes(old, new, reasons))
@@ -163,14 +163,20 @@ def _checked_target(to: object) -> _Target:
     raise ValueError(problem) if isinstance(to, str) else TypeError(problem)
 
 
-def _place_after_gap(position: Position, gap: Gap | None) -> Start | int:
+def _place_after_gap(topic: str, position: Position, gap: Gap | None) -> Start | int:
     """Return a place at or shortly before the first unread message.
 
     A recorded gap can stop showing, as when a Kafka marker takes the last offset that was read. The
     position could then skip new messages, whereas a subscriber drops a repeated one.
     """
-    if (gap is not None and gap.is_expiry) or not position.last_id or position.last_ms is None:
+    if (gap is not None and gap.is_expiry) or not position.last_id:
         return "earliest"
+    if position.last_ms is None:
+        problem = (
+            f"it is not known when the last message that was read from {topic} was published: "
+            "seek to a time shortly before that instead"
+        )
+        raise ConfigurationError([problem])
     return position.last_ms
 
 

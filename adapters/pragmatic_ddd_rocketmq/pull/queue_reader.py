@@ -377,12 +377,15 @@ class QueueReader:
 
     def _add(self, position: _Position, stored_messages: list[StoredMessage]) -> None:
         batch: list[InboundMessage[PulledMessage]] = []
+        # Messages expire oldest first, so a hole after one that is still there is a compaction.
+        is_just_checked = not position.pulled.messages and not self.pull_state.error
         for stored in stored_messages:
-            if stored.offset > position.pulled.offset and self._cursor is not None:
-                self._discard_position()  # the next cursor's check reports the gap
-                return
             if stored.offset > position.pulled.offset:
-                self._skip_expired(position, stored.offset)
+                if self._cursor is None:
+                    self._skip_expired(position, stored.offset)
+                elif not batch and not is_just_checked:
+                    self._check_again(position)
+                    return
             message = pulled(stored, self.queue)
             position.pulled.add(message)
             raw = PulledMessage(message, self, position)
@@ -401,7 +404,7 @@ class QueueReader:
         has_expired = next_offset > offset and response.remark in _EXPIRY_REMARKS
         is_beyond_end = next_offset < offset and response.code == ResponseCode.PULL_OFFSET_MOVED
         if self._cursor is not None and (has_expired or is_beyond_end):
-            self._discard_position()  # the next cursor's check reports the gap
+            self._check_again(position)
         elif has_expired:
             self._skip_expired(position, next_offset)
         elif is_beyond_end:
@@ -417,6 +420,13 @@ class QueueReader:
             self.reset(next_offset)
         elif next_offset != offset or response.code != ResponseCode.PULL_NOT_FOUND:
             raise ValueError(f"unexpected response at offset {offset} ({response.error})")
+
+    def _check_again(self, position: _Position) -> None:
+        """Have the next cursor's check report a gap, once the pulled messages are stored."""
+        if position.acknowledged.messages == position.pulled.messages:
+            self._discard_position()
+        else:
+            self._pull_at = time.monotonic() + _RETRY_SECONDS
 
     def _skip_expired(self, position: _Position, next_offset: int) -> None:
         _logger.error(

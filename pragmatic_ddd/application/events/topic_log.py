@@ -44,6 +44,10 @@ class TopicLog(ABC):
     def gaps(self, positions: Mapping[str, Position]) -> dict[str, Gap]:
         """Return the gaps at these positions. A partition that does not exist has none."""
 
+    def offline_partitions(self) -> set[str]:
+        """Return those that a consumer can be assigned, although no broker serves them now."""
+        return set()
+
 
 def gap_in(name: str, position: Position, kept: range, found_id: str | None) -> Gap | None:
     """Return the gap in a partition whose messages have consecutive offsets, if it has one.

@@ -4,6 +4,7 @@ import pytest
 from confluent_kafka import ConsumerGroupTopicPartitions, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewPartitions
 
+from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports.consumer import EVERYBODY
 from pragmatic_ddd_kafka import KafkaConfig
 from pragmatic_ddd_kafka.messages import outgoing
@@ -50,6 +51,11 @@ class Log:
         self._produce(producer, number, 0)
         finish = producer.abort_transaction if is_aborted else producer.commit_transaction
         finish(PATIENCE_SECONDS)
+
+    def add_partition(self):
+        """The controller responds before the broker knows the partition."""
+        _result(self.admin.create_partitions([NewPartitions(self.name, 2)]))
+        eventually(lambda: 1 in self.admin.list_topics(self.name).topics[self.name].partitions)
 
     def expire(self, before):
         _result(self.admin.delete_records([TopicPartition(self.name, 0, before)]))
@@ -150,7 +156,7 @@ def test_a_partition_that_is_added_later_is_read_from_its_beginning(log, worker)
     with worker.application("now"):
         log.publish(2)
         worker.wait_for(2)
-    _result(log.admin.create_partitions([NewPartitions(log.name, 2)]))
+    log.add_partition()
     log.publish(3, 4, partition=1)
 
     with worker.application("now"):
@@ -161,14 +167,40 @@ def test_a_partition_that_is_added_later_is_read_from_its_beginning(log, worker)
 def test_an_adopted_offset_beyond_the_end_of_a_copied_topic_is_a_gap(log, worker):
     """A copy on another cluster starts at offset 0, but the group's offsets were not translated."""
     log.publish(1, 2)
-    offsets = ConsumerGroupTopicPartitions(worker.group, [TopicPartition(log.name, 0, 7)])
-    _result(log.admin.alter_consumer_group_offsets([offsets]))
+    commit(log, worker, 7)
 
     with worker.application() as app:
         gap = wait_for_gap(app)
+        with pytest.raises(ConfigurationError, match="seek to a time"):
+            app.seek(log.name, to="after-gap")
 
     assert "partition 0 ends at offset 2, but it was read up to offset 7" in gap
     assert worker.handled == []
+
+
+def commit(log, worker, offset):
+    offsets = ConsumerGroupTopicPartitions(worker.group, [TopicPartition(log.name, 0, offset)])
+    _result(log.admin.alter_consumer_group_offsets([offsets]))
+
+
+def test_start_now_skips_nothing_in_a_partition_where_a_known_group_has_no_offset(log, worker):
+    log.add_partition()
+    log.publish(1)
+    commit(log, worker, 1)
+    log.publish(2, partition=1)
+
+    with worker.application("now"):
+        worker.wait_for(2)
+
+
+def test_start_now_is_refused_if_such_a_partition_has_older_records(log, worker):
+    log.add_partition()
+    log.publish(1, partition=1)
+    log.publish(2)
+    commit(log, worker, 1)
+
+    with pytest.raises(ConfigurationError, match="only some partitions"):
+        worker.application("now").start()
 
 
 def test_a_topic_that_is_recreated_and_refilled_under_a_running_consumer_is_a_gap(log, worker):
@@ -187,7 +219,7 @@ def test_a_topic_that_is_recreated_and_refilled_under_a_running_consumer_is_a_ga
 def test_members_with_an_eager_strategy_resume_at_the_stored_positions(log, worker, caplog):
     worker.settings["kafka.client-settings"] = ("partition.assignment.strategy=range",)
     worker.settings["kafka.session-timeout"] = "4s"  # a heartbeat announces the rebalance
-    _result(log.admin.create_partitions([NewPartitions(log.name, 2)]))
+    log.add_partition()
     log.publish(1)
     with worker.application("now"):
         log.publish(2)

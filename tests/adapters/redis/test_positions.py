@@ -72,6 +72,19 @@ def test_the_backlog_includes_an_entry_until_it_is_acknowledged(client, topic):
     assert positions.backlog(topic) == {}
 
 
+def test_earliest_means_the_oldest_entry_at_the_first_read(client, topic, worker, publish):
+    """A length limit keeps trimming a busy stream after an operator's command."""
+    publish(1, 2, 3)
+    worker.application().seek(topic, to="earliest")
+    _keep_only(client, topic, 2)
+    worker.read(2, 3)
+
+    publish(4)
+    _keep_only(client, topic, 1)
+
+    worker.read(2, 3, 4)
+
+
 def test_trimming_up_to_the_last_read_entry_is_not_a_gap(client, topic, worker, publish):
     publish(1, 2, 3)
     worker.read(1, 2, 3)

@@ -169,6 +169,22 @@ def test_another_services_events_on_the_same_topic_are_not_skipped(service):
 
 
 @on_redis
+def test_the_position_in_a_consumed_topic_outlasts_the_group(service):
+    service.install()
+    service.consume_once()
+    named = service.application(named=["steps", "mails"])
+    named.migrate()
+    unread = a_message(Step, 2)
+    with redis.Redis.from_url(servers.redis_url()) as client:
+        for stream in client.keys(f"{service.topic}:*"):
+            client.xgroup_destroy(stream, service.group)
+    service.publish(unread)
+
+    with named:
+        eventually(lambda: unread.message_id in service.stored("steps"))
+
+
+@on_redis
 def test_a_group_that_has_never_read_needs_no_position(service):
     service.install()
     step = a_message(Step, 1)
