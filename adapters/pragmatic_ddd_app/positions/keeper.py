@@ -86,7 +86,7 @@ class PositionKeeper:
             for topic in sorted(self._starts.keys() - stored.keys()):
                 found[topic] = self._first_positions(topic)
         except InfrastructureError as error:
-            _logger.debug("cannot record the position in %s yet: %s", topic, error)
+            _logger.debug("cannot record the positions yet: %s", error)
         for topic, positions in found.items():
             self._insert(self._rows.add_topic, topic, positions)
         for topic in self._starts:

@@ -86,18 +86,17 @@ def test_an_idle_consumer_notices_that_the_database_has_gone_back(shop, new_engi
 
 
 @pytest.mark.usefixtures("rare_checks")
-def test_a_position_that_an_operator_has_set_is_not_overwritten(shop, new_engine, database):
-    shop.publish("skipped")
-    with shop.consumer(new_engine(), "now") as app:
+def test_a_position_that_an_operator_has_set_is_not_overwritten(shop, new_engine, database, caplog):
+    with shop.consumer(new_engine()) as app:
         handle(shop, app, "a1")
-        execute(database, "DELETE FROM durable_delivery")
-        shop.handled.clear()
+        with failing_on(database, "durable_delivery", "INSERT"):
+            shop.publish("unwanted")
+            eventually(lambda: "waits for" in caplog.text)
+            app.seek(shop.topic, to="now")
 
-        app.seek(shop.topic, to="earliest")
-        shop.publish("a2")
-        eventually(lambda: len(shop.handled) >= 3, lambda: shop.handled)
+        handle(shop, app, "a2")
 
-    assert shop.handled == ["skipped", "a1", "a2"]
+    assert shop.handled == ["a1", "a2"]
 
 
 @pytest.mark.usefixtures("frequent_checks")
