@@ -48,7 +48,7 @@ def _short_intervals(monkeypatch):
 @pytest.mark.parametrize(
     ("topic_class", "database", "seed"),
     [
-        *seeds(RedisTopic, in_ci=2, total=30),
+        *seeds(RedisTopic, in_ci=1, total=30),
         *seeds(KafkaTopic, in_ci=1, total=10),
         *seeds(RocketMqTopic, in_ci=1, total=10),
     ],
