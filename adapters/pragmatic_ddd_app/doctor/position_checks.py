@@ -1,9 +1,12 @@
 """The checks of ``doctor`` on a consumer's positions. They create nothing on the broker."""
 
+import contextlib
 import datetime as dt
 import time
-from collections.abc import Iterator, Mapping
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
 
+import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.diagnosis import Note, Problem
@@ -12,14 +15,14 @@ from pragmatic_ddd.application.events.positions import (
     positions_of,
     stored_positions_of,
 )
-from pragmatic_ddd.application.events.topic_log import Gap
 from pragmatic_ddd.application.logs.log_lines import describe_error
-from pragmatic_ddd.errors import OutboxStoreError
+from pragmatic_ddd.errors import InfrastructureError, OutboxStoreError
+from pragmatic_ddd.ports import ConsumerLag
 from pragmatic_ddd_app.display import without_passwords
 from pragmatic_ddd_app.positions import keeper
 from pragmatic_ddd_app.positions.current import current_positions
 from pragmatic_ddd_app.positions.first_positions import choose_start, undecided_start
-from pragmatic_ddd_app.positions.gap_messages import skip_gap, stopped_topic
+from pragmatic_ddd_app.positions.gap_messages import skip_gap, stopped_topic, with_time
 from pragmatic_ddd_app.positions.setup import SKIPPING_SETTING_FIX, unused_setting
 from pragmatic_ddd_app.registry.subscriptions import Subscriptions
 from pragmatic_ddd_app.registry.topic_starts import topic_starts
@@ -82,7 +85,7 @@ class PositionChecks:
         broker = positions_of(self._manager)
         if broker is None:
             return
-        suspected: dict[str, dict[tuple[str, int], Gap]] = {}
+        suspected: dict[str, dict[tuple[str, int], str]] = {}
         for topic in self._subscriptions.topics(["consume"], published=False):
             try:
                 if gaps := self._unrecorded_gaps(broker, topic):
@@ -101,18 +104,38 @@ class PositionChecks:
                 yield self._unchecked(topic, error)
                 continue
             places = {(name, position.offset) for name, position in positions.items()}
-            if reasons := [gaps[place].reason for place in sorted(places & gaps.keys())]:
+            if reasons := [gaps[place] for place in sorted(places & gaps.keys())]:
                 yield _gap_problem(broker, topic, reasons)
 
-    def _unrecorded_gaps(self, broker: GroupPositions, topic: str) -> dict[tuple[str, int], Gap]:
-        """Return the gaps by partition and offset."""
+    def from_stored_positions(self, lags: Sequence[ConsumerLag]) -> list[ConsumerLag]:
+        """Add the messages that the broker counts as read, but a restored database lacks."""
+        broker = stored_positions_of(self._manager)
+        if broker is None:
+            return list(lags)
+        names = {lag.topic for lag in lags}
+        missing: Counter[str] = Counter()
+        for topic in self._subscriptions.topics(["consume"], published=False):
+            with contextlib.suppress(InfrastructureError):  # ``live_gaps`` reports it
+                with broker.open(topic) as log:
+                    committed = log.committed()
+                for name, row in self._stored().get(topic, {}).items():
+                    count = committed.get(name, row.position).offset - row.position.offset
+                    # On Redis, each partition has its own lag.
+                    missing[name if name in names else topic] += max(0, count)
+        return [attrs.evolve(lag, messages=lag.messages + missing[lag.topic]) for lag in lags]
+
+    def _unrecorded_gaps(self, broker: GroupPositions, topic: str) -> dict[tuple[str, int], str]:
+        """Return the gaps' reasons by partition and offset."""
         stored = self._stored().get(topic) if broker.are_stored else None
         if stored is not None and gaps_in(stored):
             return {}
         with broker.open(topic) as log:
             positions = current_positions(log, stored)
             gaps = log.gaps(positions)
-        return {(name, positions[name].offset): gap for name, gap in gaps.items()}
+        return {
+            (name, positions[name].offset): with_time(gap.reason, positions[name])
+            for name, gap in gaps.items()
+        }
 
     def _stored(self) -> _Stored:
         """Return no positions if the table is missing, which ``schema`` reports."""

@@ -1,8 +1,11 @@
 """Decides where a group starts in a topic for which the database has no position."""
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.application.events.topic_log import TopicLog
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports.positions import Position, Start
+
+_logger = get_logger(__name__)
 
 
 def first_positions(log: TopicLog, topic: str, start: Start | None) -> dict[str, Position]:
@@ -40,6 +43,7 @@ def adopted_positions(
                 "with a time shortly before the last message that the service has read"
             )
             raise ConfigurationError([problem])
+    _logger.info("the database has no position in topic %s, so the group's is adopted", topic)
     return earliest | committed
 
 

@@ -25,7 +25,7 @@ from pragmatic_ddd.errors import ConfigurationError, InfrastructureError, Outbox
 from pragmatic_ddd.ports.consumer import ReceivedEvent
 from pragmatic_ddd.ports.positions import Checkpoint, Cursor, Position, Start
 from pragmatic_ddd_app.positions.first_positions import first_positions
-from pragmatic_ddd_app.positions.gap_messages import skip_gap, stopped_topic
+from pragmatic_ddd_app.positions.gap_messages import skip_gap, stopped_topic, with_time
 from pragmatic_ddd_sqlalchemy.deliveries.positions import (
     PositionChangedError,
     PositionRows,
@@ -219,16 +219,20 @@ class PositionKeeper:
         self, topic: str, partitions: _Partitions, gaps: Mapping[str, Gap]
     ) -> _Partitions:
         """Record gaps, and return the topic's rows with them."""
-        if not gaps:
-            return partitions
-
-        def record(connection: sa.Connection) -> None:
-            for name in sorted(gaps):
-                epoch = partitions[name].epoch
-                self._rows.record_gap(connection, topic, name, epoch, gaps[name].reason)
-
-        self._transactions.write(record)
-        with_gaps = {name: attrs.evolve(partitions[name], gap=gaps[name].reason) for name in gaps}
+        with_gaps = {}
+        for name in sorted(gaps):
+            row = partitions[name]
+            reason = with_time(gaps[name].reason, row.position)
+            with_gaps[name] = attrs.evolve(row, gap=reason)
+            self._transactions.write(
+                functools.partial(
+                    self._rows.record_gap,
+                    topic=topic,
+                    partition=name,
+                    epoch=row.epoch,
+                    reason=reason,
+                )
+            )
         return {**partitions, **with_gaps}
 
     def _stop_at_gaps(self, topic: str, partitions: _Partitions, cursors: Sequence[Cursor]) -> bool:

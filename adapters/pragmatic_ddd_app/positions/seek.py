@@ -29,11 +29,14 @@ from pragmatic_ddd.errors import ConfigurationError, InfrastructureError
 from pragmatic_ddd.ports.positions import Position, Start
 from pragmatic_ddd_app.positions.current import current_positions
 from pragmatic_ddd_app.positions.first_positions import first_positions
+from pragmatic_ddd_app.positions.gap_messages import with_time
 from pragmatic_ddd_app.registry.subscriptions import Subscriptions
 from pragmatic_ddd_app.registry.topic_starts import topic_starts
 from pragmatic_ddd_app.wiring.outbox import Wiring
 from pragmatic_ddd_sqlalchemy.deliveries.positions import PositionRows, StoredPosition, gaps_in
 from pragmatic_ddd_sqlalchemy.statements.table_access import if_readable
+
+_CLOCK_TOLERANCE = dt.timedelta(minutes=1)
 
 _Target: TypeAlias = Literal["after-gap", "earliest", "now"] | int
 _Partitions: TypeAlias = Mapping[str, StoredPosition]
@@ -88,7 +91,8 @@ class TopicSeek:
             if target != "after-gap":
                 return _Plan(located, _changes(old, located, _recorded_gaps(stored)))
             live = log.gaps(old)
-            reasons = _recorded_gaps(stored) | {name: gap.reason for name, gap in live.items()}
+            reasons = _recorded_gaps(stored)
+            reasons |= {name: with_time(gap.reason, old[name]) for name, gap in live.items()}
             locate = functools.cache(log.locate)
             new = {}
             for name in reasons:
@@ -155,6 +159,9 @@ def _checked_target(to: object) -> _Target:
     if isinstance(to, dt.datetime):
         if to.utcoffset() is None:
             raise ValueError(f"to must have a time zone, got {to.isoformat()}")
+        if to > dt.datetime.now(dt.UTC) + _CLOCK_TOLERANCE:
+            problem = f"{to.isoformat()} is in the future, so every unread message would be skipped"
+            raise ConfigurationError([f"{problem}: correct the time, or seek to now"])
         return max(0, round(to.timestamp() * 1000))
     for name in ("after-gap", "earliest", "now"):
         if to == name:

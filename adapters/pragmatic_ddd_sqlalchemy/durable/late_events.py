@@ -77,7 +77,7 @@ def warn_of_late_events(rows: NewRows, queues: Sequence[ReservedQueue]) -> None:
         _logger.warning(
             "event %s (%s of %s %r, version %s) has reached subscriber %r after a later version. "
             "It is still handled, so check that it does not overwrite newer data. If you have "
-            "restored a consumer's database, rewind its group instead of resending events",
+            "restored a consumer's database, read the topic again instead of resending events",
             escape_controls(delivery["message_id"]),
             delivery["event_type"],
             escape_controls(delivery["aggregate_type"]),

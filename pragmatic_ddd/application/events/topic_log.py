@@ -67,7 +67,7 @@ def gap_in(name: str, position: Position, kept: range, found_id: str | None) -> 
         return Gap(f"{expired} of {name} expired unread ({offsets})", is_expiry=True)
     if position.last_id and found_id not in (None, position.last_id):
         return replaced(
-            f"{name} has another message before offset {offset} than the one read there"
+            f"{name} has another message in place of the last one read, before offset {offset}"
         )
     return None
 

@@ -83,7 +83,7 @@ def test_a_reset_on_the_broker_neither_repeats_nor_skips_events(worker, publish)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("count", "reason"),
-    [(1, "ends at offset 1"), (3, "has another message before offset 2")],
+    [(1, "ends at offset 1"), (3, "another message in place of the last one read")],
     ids=["shorter", "longer"],
 )
 def test_a_recreated_topic_is_a_gap(topic, worker, publish, count, reason):

@@ -1,6 +1,7 @@
 """A position is stored with the deliveries, and never passes an event that the database lacks."""
 
 import datetime as dt
+import re
 
 import pytest
 
@@ -137,6 +138,7 @@ def test_a_gap_stops_the_topic_until_an_operator_skips_it(shop, new_engine, data
         health = app.health()
         assert (health.is_live, health.is_ready) == (True, False)
         assert "2 messages of stream" in health.components["consumers"].detail
+        assert re.search(r"last message read is from 2\S+Z", caplog.text)
         assert f"pragmatic-ddd topics seek {shop.topic} --to after-gap" in caplog.text
         assert shop.handled == ["a1"]
 

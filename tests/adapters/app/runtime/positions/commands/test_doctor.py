@@ -16,6 +16,7 @@ from tests.adapters.cli.test_commands import pytestmark as of_cli
 from tests.support.brokers.catalogue import broker
 from tests.support.databases import user_with
 from tests.support.durable.service import Base, Step, on_postgresql
+from tests.support.waiting import eventually
 
 pytestmark = [of_cli, pytest.mark.service("redis")]
 
@@ -45,6 +46,17 @@ def test_a_gap_is_one_error_until_it_is_skipped(shop, new_engine, step):
     assert f"topics seek {shop.topic} --to after-gap" in error
     app.seek(shop.topic, to="after-gap")
     assert errors_of(app, "consumer-lag") == []
+
+
+def test_the_lag_of_a_restored_service_includes_what_it_will_read_again(shop, new_engine, database):
+    shop.publish("a1 a2")
+    with shop.consumer(new_engine(), "earliest"):
+        eventually(lambda: len(shop.handled) == 2)
+    execute(database, "UPDATE durable_position SET next_offset = 0, last_message_id = NULL")
+
+    (lag,) = result_of(shop.consumer(new_engine()), "consumer-lag").topics
+
+    assert lag.messages == 2
 
 
 def test_a_gap_at_the_brokers_position_shows_before_the_migration(shop, new_engine, database):

@@ -209,5 +209,7 @@ def test_an_invalid_place_is_named(shop, new_engine, call):
         app.seek(shop.topic, to="start")
     with pytest.raises(ValueError, match="time zone"):
         app.seek(shop.topic, to=dt.datetime(2026, 3, 14))  # noqa: DTZ001
+    with pytest.raises(ConfigurationError, match="in the future"):
+        app.seek(shop.topic, to=dt.datetime.now(dt.UTC) + dt.timedelta(days=365))
     with pytest.raises(TypeError, match="got 5"):
         app.seek(shop.topic, to=5)
