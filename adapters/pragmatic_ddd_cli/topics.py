@@ -20,7 +20,7 @@ from pragmatic_ddd_cli.terminal import (
     print_table,
 )
 
-cli = typer.Typer(help="Create an application's topics, and set its position in them.")
+cli = typer.Typer(help="Create topics, and set a position in them.")
 
 
 @cli.command()

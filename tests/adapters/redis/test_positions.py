@@ -152,9 +152,7 @@ def _delete_the_stream(client, topic, _):
     client.delete(topic)
 
 
-@pytest.mark.parametrize(
-    "is_running", [pytest.param(False, marks=pytest.mark.slow), True], ids=["stopped", "running"]
-)
+@pytest.mark.parametrize("is_running", [False, True], ids=["stopped", "running"])
 @pytest.mark.parametrize(
     ("lose", "reason"),
     [

@@ -72,7 +72,7 @@ REJECTED_PAIRS = [
 # A burst changes only the times of the turns, so the other seeds suffice for its other pairs.
 BURST_PAIRS_IN_CI = [("burst", "concurrency"), ("burst", "fair_by")]
 # `event_type` and `topic` select the events.
-NOT_OPTIONS = {"self", "name", "event_type", "topic"}
+NOT_OPTIONS = {"self", "name", "event_type", "topic", "start"}
 
 ALLOWED_PAIRS = [
     (first, second)
