@@ -19,7 +19,14 @@ import attrs
 from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.background.process import reset_in_child
-from pragmatic_ddd.application.diagnosis import Finding, Problem, Severity, problem_of, warning
+from pragmatic_ddd.application.diagnosis import (
+    Finding,
+    Problem,
+    Severity,
+    problem_of,
+    running_error,
+    warning,
+)
 from pragmatic_ddd.application.events import ConfigurableTopicResolver
 from pragmatic_ddd.application.events.wire_format import DEFAULT_SOURCE, is_source
 from pragmatic_ddd.application.inputs.arguments import implements, of_type
@@ -569,14 +576,14 @@ class CdcConnector:
             problem = f"connector {self.name} may skip events: it differs in {listed(drift.unsafe)}"
             yield Problem(problem, APPLY)
         elif reading.is_ahead:
-            yield Problem(_OFFSET_AHEAD.format(self.name), APPLY)
+            yield running_error(_OFFSET_AHEAD.format(self.name), APPLY)
         if task.state == FAILED:
             problem = f"connector {self.name} has failed: {task.error}"
-            yield Problem(problem, f"resolve that error, and {APPLY}")
+            yield running_error(problem, f"resolve that error, and {APPLY}")
         elif task.state != RUNNING:
             is_starting = task.state in (UNASSIGNED, "RESTARTING")
             fix = "wait until a worker starts its task" if is_starting else APPLY
-            yield Problem(f"connector {self.name} is {task.state}", fix)
+            yield running_error(f"connector {self.name} is {task.state}", fix)
 
     def _discard_offset_if_ahead(self, reading: _Reading) -> None:
         """Stop the connector and delete an offset that is ahead of the log.
@@ -658,7 +665,7 @@ class CdcConnector:
 
     def _oversized_rows(self) -> Iterator[Problem]:
         if ids := self.store.cdc.oversized_ids():
-            yield Problem(
+            yield running_error(
                 f"events above {self.store.largest_record_bytes} bytes would stop the connector: "
                 f"{listed(ids)}",
                 "increase kafka.largest-body-bytes and the topics' max.message.bytes, or skip "

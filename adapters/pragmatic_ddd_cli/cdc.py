@@ -132,7 +132,8 @@ def status(
     seconds = lag.age.total_seconds()
     if as_json:
         figures = {"unconfirmed": lag.unconfirmed, "oldest_unconfirmed_seconds": round(seconds, 3)}
-        print_json({"ok": found.is_ready, "mode": mode} | attrs.asdict(found) | figures)
+        state = attrs.asdict(found, filter=attrs.filters.exclude("deploy_severity"))
+        print_json({"ok": found.is_ready, "mode": mode} | state | figures)
     else:
         fields: dict[str, object] = {
             "connector": found.name,

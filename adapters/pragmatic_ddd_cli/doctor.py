@@ -21,7 +21,7 @@ import attrs
 import typer
 
 from pragmatic_ddd.application.configuration.setting_types import duration
-from pragmatic_ddd.application.diagnosis import Severity, counted
+from pragmatic_ddd.application.diagnosis import Finding, Severity, counted
 from pragmatic_ddd_app.doctor.implicit_children import configure_for_notes
 from pragmatic_ddd_app.doctor.subscriber_checks import LagResult, SubscribersResult
 from pragmatic_ddd_app.wiring.arguments import ALL_ROLES, checked_roles
@@ -46,6 +46,9 @@ _INDENT = " " * 9
 
 def doctor(
     *,
+    deploy: Annotated[
+        bool, typer.Option("--deploy", help="Fail only if this release must not be deployed.")
+    ] = False,
     strict: Annotated[bool, typer.Option("--strict", help="Also fail on warnings.")] = False,
     skip: Annotated[
         list[str] | None, typer.Option(metavar="CHECK", help="Leave out a check. Repeatable.")
@@ -67,16 +70,26 @@ def doctor(
     It lists each check as `ok`, `skipped`, `warning` or `error`. It exits with 1 for an error, and
     with --strict also for a warning. With `--skip broker`, no check connects to the broker.
 
+    With --deploy, a finding is an error if this code with these settings would not start, or would
+    lose, repeat or strand stored work. The state of the running release, such as a stopped worker,
+    a lag or a dead letter, is only a warning. If your processes have their own accounts or
+    settings, run it once for each, with its --roles.
+
     `--skip dead-letters` also omits the dead letters of durable subscribers. `--skip consumer-lag`
-    also omits their pauses, failures and backlogs, and overdue timers. With both, `deliveries` and
-    `timers` still report the stored work that the code would leave behind.
+    also omits their pauses, failures and backlogs, and overdue timers.
     """
+    if deploy and strict:
+        raise CommandError("expected either --deploy or --strict, got both", USAGE_ERROR)
     if unknown := [name for name in skip or () if name not in CHECKS]:
         problem = f"--skip: expected one of {', '.join(CHECKS)}, got {unknown[0]!r}"
         raise CommandError(problem, USAGE_ERROR)
     threshold = _threshold(long_transaction)
     with opened(app, database, table) as target:
+        if deploy and target.app is None:
+            raise CommandError("--deploy checks a release's code, so it needs --app", USAGE_ERROR)
         results = _results(target, roles, skip or (), threshold)
+    if deploy:
+        results = list(map(_for_deploy, results))
     findings = [finding for result in results for finding in result.findings]
     errors = sum(finding.severity is Severity.ERROR for finding in findings)
     warnings = len(findings) - errors
@@ -92,7 +105,7 @@ def doctor(
             for result in results
             if isinstance(result, LagResult)
         ]
-        details = {"checks": checks, "findings": list(map(attrs.asdict, findings))}
+        details = {"checks": checks, "findings": list(map(_as_json, findings))}
         unsubscribed = [name for result in results for name in _unsubscribed_events(result)]
         facts = {"consumer_lag": lags[0] if lags else None, "unsubscribed_events": unsubscribed}
         notes = [
@@ -109,6 +122,18 @@ def doctor(
         skipped = counted(sum(result.status == "skipped" for result in results), "check")
         print_line(f"{counted(errors, 'error')}, {counted(warnings, 'warning')}, {skipped} skipped")
     return SUCCESS if is_ok else FAILURE
+
+
+def _for_deploy(result: CheckResult) -> CheckResult:
+    findings = (
+        attrs.evolve(finding, severity=finding.deploy_severity or finding.severity)
+        for finding in result.findings
+    )
+    return attrs.evolve(result, findings=tuple(findings))
+
+
+def _as_json(finding: Finding) -> dict[str, object]:
+    return attrs.asdict(finding, filter=attrs.filters.exclude("deploy_severity"))
 
 
 def _unsubscribed_events(result: CheckResult) -> Sequence[str]:

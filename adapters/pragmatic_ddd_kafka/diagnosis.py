@@ -103,6 +103,7 @@ def _existing(
             yield _topic_error(
                 topic=name,
                 blocks_reading=True,
+                deploy_severity=Severity.WARNING,  # the running release has the same outage
                 problem=f"partitions {leaderless} of topic {name} have no leader",
                 fix=f"start the brokers listed by: {_tool('topics', config)} --describe "
                 f"--topic {name} --unavailable-partitions",

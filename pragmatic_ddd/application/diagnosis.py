@@ -30,11 +30,19 @@ class Problem:
         problem: What is wrong.
         fix: What to do about it.
         severity: How serious the problem is.
+        deploy_severity: Its severity in ``doctor --deploy``, if that differs. There, an error
+            means that this code would not start, or would lose, repeat or strand stored work.
     """
 
     problem: str
     fix: str
     severity: Severity = Severity.ERROR
+    deploy_severity: Severity | None = attrs.field(default=None, kw_only=True, repr=False)
+
+    @property
+    def blocks_deploy(self) -> bool:
+        """Whether ``doctor --deploy`` fails for this problem."""
+        return (self.deploy_severity or self.severity) is Severity.ERROR
 
     def __str__(self) -> str:
         return f"{self.problem}: {self.fix}"
@@ -61,7 +69,13 @@ class Finding(Problem):
     @classmethod
     def of(cls, check: str, found: Problem) -> Self:
         """Assign a problem to a check."""
-        return cls(check=check, severity=found.severity, problem=found.problem, fix=found.fix)
+        return cls(
+            check=check,
+            severity=found.severity,
+            problem=found.problem,
+            fix=found.fix,
+            deploy_severity=found.deploy_severity,
+        )
 
 
 @attrs.frozen(kw_only=True)
@@ -111,8 +125,6 @@ class Note(Problem):
 class RunningState(Problem):
     """A subscriber's pause, failures, backlog or dead letters, which a new release may repair.
 
-    A deploy cannot skip its check, which also compares the stored work with the new code.
-
     Attributes:
         skipped_with: Another check. Skipping that also omits this warning.
     """
@@ -124,6 +136,16 @@ class RunningState(Problem):
 def warning(problem: str, fix: str) -> Problem:
     """Return a problem that does not fail ``doctor``."""
     return Problem(problem, fix, Severity.WARNING)
+
+
+def running_error(problem: str, fix: str) -> Problem:
+    """Return an error of what is already running, which must not block the release that ends it."""
+    return Problem(problem, fix, deploy_severity=Severity.WARNING)
+
+
+def deploy_blocker(problem: str, fix: str) -> Problem:
+    """Return a warning that fails ``doctor --deploy``, because a new process would meet it."""
+    return Problem(problem, fix, Severity.WARNING, deploy_severity=Severity.ERROR)
 
 
 def problem_of(error: HasFix, *, default_fix: str) -> Problem:

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.diagnosis import Note, Problem
+from pragmatic_ddd.application.diagnosis import Note, Problem, running_error
 from pragmatic_ddd.application.events.positions import (
     GroupPositions,
     positions_of,
@@ -78,7 +78,7 @@ class PositionChecks:
             return
         for topic, partitions in sorted(stored.items()):
             if reasons := gaps_in(partitions):
-                yield Problem(stopped_topic(topic, reasons), skip_gap(topic))
+                yield running_error(stopped_topic(topic, reasons), skip_gap(topic))
 
     def live_gaps(self) -> Iterator[Problem]:
         """Find the gaps that no worker has recorded, by comparing the positions with the broker."""
@@ -163,5 +163,5 @@ def _is_new_with_messages(broker: GroupPositions, topic: str) -> bool:
 
 def _gap_problem(broker: GroupPositions, topic: str, reasons: list[str]) -> Problem:
     if broker.are_stored:
-        return Problem(stopped_topic(topic, reasons), skip_gap(topic))
-    return Problem(f"topic {topic} has a gap: {'; '.join(reasons)}", _READ_ON)
+        return running_error(stopped_topic(topic, reasons), skip_gap(topic))
+    return running_error(f"topic {topic} has a gap: {'; '.join(reasons)}", _READ_ON)

@@ -19,7 +19,7 @@ def test_a_finding_is_a_problem_that_belongs_to_a_check():
 
     assert isinstance(finding, Problem)
     # The JSON output of `doctor` has these keys, in this order.
-    assert list(attrs.asdict(finding).items()) == [
+    assert list(attrs.asdict(finding, filter=attrs.filters.exclude("deploy_severity")).items()) == [
         ("check", "broker"),
         ("severity", Severity.WARNING),
         ("problem", "slow"),

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.diagnosis import Note, Problem, warning
+from pragmatic_ddd.application.diagnosis import Note, Problem, deploy_blocker, warning
 from pragmatic_ddd_sqlalchemy.backends.interfaces.doctor import (
     IDatabaseChecks,
     IServerChecks,
@@ -86,14 +86,14 @@ class MySqlChecks(IDatabaseChecks):
         # These are not errors, because the relay may have another account or other settings.
         settings = _settings(connection)
         if settings.get("sql_safe_updates") == "ON":
-            yield warning(
+            yield deploy_blocker(
                 "sql_safe_updates is on, so the server rejects the statements that send events "
                 "and run subscribers",
                 'pass connect_args={"init_command": "SET sql_safe_updates = 0"} to create_engine',
             )
         is_logged = settings.get("log_bin") == settings.get("sql_log_bin") == "ON"
         if is_logged and settings.get("binlog_format") == "STATEMENT":
-            yield warning(
+            yield deploy_blocker(
                 "binlog_format is STATEMENT, so the server rejects the library's writes, which "
                 "use READ COMMITTED",
                 "ask the server's administrator to set binlog_format to ROW or MIXED",
