@@ -1,6 +1,7 @@
 """Exponential backoff with jitter."""
 
 import datetime as dt
+import functools
 import random
 
 import attrs
@@ -9,6 +10,10 @@ from attrs import validators
 from pragmatic_ddd.application.inputs.arguments import of_type
 
 _MAX_DOUBLINGS = 40  # reaches any cap, and keeps the arithmetic from overflowing
+# Without jitter, which makes it 14 to 28 hours.
+_ABOUT_A_DAY = dt.timedelta(hours=28)
+_FEWEST_ATTEMPTS = 15
+_MOST_ATTEMPTS = 1000
 
 
 @attrs.frozen(kw_only=True)
@@ -39,3 +44,14 @@ class Backoff:
         doublings = min(max(failures - 1, 0), _MAX_DOUBLINGS)
         seconds = min(self.base.total_seconds() * 2.0**doublings, self.cap.total_seconds())
         return dt.timedelta(seconds=seconds)
+
+
+@functools.lru_cache
+def attempts_in_a_day(backoff: Backoff) -> int:
+    """Return the number of attempts whose delays add up to about a day, from 15 to 1,000."""
+    attempts = 1
+    waited = dt.timedelta()
+    while waited < _ABOUT_A_DAY and attempts < _MOST_ATTEMPTS:
+        waited += backoff.longest_delay(attempts)
+        attempts += 1
+    return max(attempts, _FEWEST_ATTEMPTS)
