@@ -61,12 +61,11 @@ def test_kafka_raises_at_start():
     assert "ConfigurationError: KafkaEventManager needs native threads, but gevent" in done.stderr
 
 
-def test_an_event_manager_warns_if_gevent_patched_after_the_import():
+def test_an_event_manager_raises_if_gevent_patched_after_the_import():
 
     done = run_program(f"{_PROGRAMS}:patch_late_and_start_rabbitmq", timeout_seconds=100)
 
-    assert done.returncode == 0, done.stderr
-    assert "RabbitMqEventManager: gevent monkey-patched threading after" in done.stderr
+    assert "ConfigurationError: RabbitMqEventManager: gevent monkey-patched" in done.stderr
 
 
 def test_the_relay_raises_if_gevent_patched_after_the_import(tmp_path):

@@ -13,10 +13,7 @@ import weakref
 from collections.abc import Callable, Sequence
 from types import FrameType
 
-from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.errors import ConfigurationError
-
-_misuse = MisuseLog(__name__)
 
 _POOL_MODULES = ("concurrent.futures.thread", "concurrent.futures.process")
 _CACHED_FUNCTION = type(functools.cache(len))
@@ -133,19 +130,13 @@ def reject_gevent(component: str) -> None:
 
 
 def reject_late_patching(component: str) -> None:
-    """Raise if gevent patched too late, for a component that would certainly freeze.
+    """Raise if gevent patched too late, for a component that has threads or connections.
 
     Raises:
         ConfigurationError: gevent patched ``threading`` after this library was imported.
     """
     if _is_patched_late():
         raise ConfigurationError([f"{component}: {_PATCHED_LATE}"])
-
-
-def warn_of_late_patching(component: str) -> None:
-    """Log a warning if gevent patched too late, for a component that may still work."""
-    if _is_patched_late():
-        _misuse.always("late-gevent-patch").warn("%s: %s", component, _PATCHED_LATE)
 
 
 def _clear_caches() -> None:

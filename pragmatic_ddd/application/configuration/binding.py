@@ -86,7 +86,9 @@ def bind(config_type: type[ConfigT], source: IConfigurationSource, *, prefix: st
 
     Notes:
         If the source has a ``keys`` method, an unknown key directly under the prefix is an error.
-        Other likely misspellings, including environment variables, are logged as warnings.
+        So is a key that differs from one of the library's ``outbox`` or ``durable`` settings only
+        in its letter case or separators. Other likely misspellings, including environment
+        variables, are logged as warnings.
 
         An empty value leaves a field that defaults to ``None`` unset, unless it is a valid value.
     """
@@ -94,6 +96,8 @@ def bind(config_type: type[ConfigT], source: IConfigurationSource, *, prefix: st
     keys = _keys(config_type, prefix)
     binder = _Binder(source)
     config = binder.config(config_type, prefix, None)
+    if _is_built_in(config_type) and _normalized(prefix) in (*_RESERVED, "DURABLE"):
+        binder.reject_respelled(keys)
     warn_of_unknown_keys(source, prefix, keys, reported=binder.unknown)
     if binder.problems:
         raise ConfigurationError(binder.problems)
@@ -129,6 +133,16 @@ class _Binder:
         except (TypeError, ValueError) as error:
             self.problems.append(f"{prefix}{_redacted_reason(error, fields, values)}")
             return None
+
+    def reject_respelled(self, valid: Collection[str]) -> None:
+        """Report keys such as ``outbox_batch_size``, unless their source also has the valid key."""
+        by_normalized_name = {_normalized(key): key for key in valid}
+        for key in map(str, keys_of(self.source)):
+            meant = by_normalized_name.get(_normalized(key))
+            if meant is None or key in self.unknown or self._is_given_with(meant, key):
+                continue
+            self.unknown.add(key)
+            self.problems.append(f"{key}{self._origin(key)}: unknown setting; write {meant}")
 
     def _value(
         self, key: str, field: "attrs.Attribute[Any]", kind: object, default: object, *, owner: type
@@ -175,11 +189,11 @@ class _Binder:
             self.problems.append(f"{key}{shown}{self._origin(key)}{detail}")
             return _UNSET
         if isinstance(value, dt.timedelta) and may_mean_months(str(setting)):
-            _misuse.scoped(scope_of(self.source)).once("ambiguous-duration").warn(
-                "setting %s%s: M is read as minutes, not months; write min, or days such as 30d",
-                key,
-                self._origin(key),
+            self.problems.append(
+                f"{key}{self._origin(key)}: the unit M could mean minutes or months; write min, "
+                "or days such as 30d"
             )
+            return _UNSET
         return value
 
     def _is_any_set(self, kind: type[attrs.AttrsInstance], prefix: str) -> bool:
@@ -203,6 +217,9 @@ class _Binder:
                 self.unknown.add(key)
                 hint = _hint(key, prefix, fields)
                 yield f"{key}{self._origin(key)}: unknown setting; {hint}"
+
+    def _is_given_with(self, key: str, other: str) -> bool:
+        return self.source.get(key) is not None and self._origin(key) == self._origin(other)
 
     def _origin(self, key: str) -> str:
         return origin_of(self.source, key)

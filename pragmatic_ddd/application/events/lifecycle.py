@@ -6,7 +6,6 @@ import threading
 
 import attrs
 
-from pragmatic_ddd.application.background.process import warn_of_late_patching
 from pragmatic_ddd.errors import InfrastructureError
 
 
@@ -43,7 +42,6 @@ class Lifecycle:
                 )
             if self._stage is _Stage.STARTED:
                 return False
-            warn_of_late_patching(self.owner)
             self._stage = _Stage.STARTED
             self._process_id = os.getpid()
             return True

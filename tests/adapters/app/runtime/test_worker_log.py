@@ -247,10 +247,8 @@ def test_many_subscribers_do_not_flood_the_start(new_engine, caplog):
 
 def test_each_application_warns_once_about_a_setting(new_engine, caplog, monkeypatch):
     monkeypatch.setenv("OUTBOX_BATCH_SISE", "10")
-    settings = {"consumer.slow-handler-threshold": "1M"}
     for count in (1, 2):
-        app = an_app(new_engine(), settings)
+        app = an_app(new_engine())
         app.subscriber("ship", event_type=Step)(lambda _: None)
         with app:
             assert caplog.text.count("OUTBOX_BATCH_SISE is ignored") == count
-            assert caplog.text.count("M is read as minutes") == count

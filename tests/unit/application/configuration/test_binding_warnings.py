@@ -49,11 +49,8 @@ def toml(tmp_path, text, encoding="utf-8"):
 @pytest.mark.parametrize(
     ("key", "nearest"),
     [
-        ("outbox.batch.size", "outbox.batch-size"),
-        ("Outbox.batch-size", "outbox.batch-size"),
         ("outbx.batch-size", "outbox.batch-size"),
         ("outbox.relay.batch-size", "outbox.batch-size"),
-        ("outbox.Eager.workers", "outbox.eager.workers"),
         ("kafka.consumer.group", "kafka.consumer-group"),
         ("kafka.group.id", "kafka.consumer-group"),
         ("rocketmq_grpc.secret-key", "rocketmq-grpc.secret-key"),
@@ -69,6 +66,20 @@ def test_an_unknown_key_is_logged_with_the_nearest_valid_key(tmp_path, caplog, k
     assert caplog.messages == [
         f"unknown setting {key} in {source.path} is ignored; the nearest valid key is {nearest}"
     ]
+
+
+@pytest.mark.parametrize(
+    "key", ["outbox.batch.size", "Outbox.batch-size", "outbox_batch_size", "OUTBOX_BATCH_SIZE"]
+)
+def test_a_setting_in_another_spelling_is_rejected(key):
+    with pytest.raises(ConfigurationError, match=r"unknown setting; write outbox\.batch-size"):
+        bind_all(MappingConfigurationSource({key: 5}))
+
+
+def test_a_program_may_pass_its_own_key_on_to_the_setting():
+    source = MappingConfigurationSource({"OUTBOX_BATCH_SIZE": 5, "outbox.batch-size": 5})
+
+    assert OutboxRelayConfig.bind(source).batch_size == 5
 
 
 @pytest.mark.parametrize(
@@ -141,12 +152,16 @@ def test_an_array_of_tables_is_logged(tmp_path, caplog):
     assert "hunter2" not in caplog.text
 
 
-@pytest.mark.parametrize("text", ["6M", "6m", "PT6M"])
-def test_only_a_duration_that_could_mean_months_is_logged(caplog, text):
+@pytest.mark.parametrize("text", ["6min", "6m", "PT6M"])
+def test_minutes_have_several_spellings(text):
     config = OutboxRelayConfig.bind(MappingConfigurationSource({"outbox.retention": text}))
 
     assert config.retention == dt.timedelta(minutes=6)
-    assert ("outbox.retention: M is read as minutes" in caplog.text) == (text == "6M")
+
+
+def test_a_duration_that_could_mean_months_is_rejected():
+    with pytest.raises(ConfigurationError, match=r"outbox\.retention.*minutes or months"):
+        OutboxRelayConfig.bind(MappingConfigurationSource({"outbox.retention": "6M"}))
 
 
 def test_a_field_with_a_custom_repr_is_not_quoted():
