@@ -84,6 +84,7 @@ def test_a_service_defines_no_inbox_table(unused_engine):
         "durable_delivery",
         "durable_position",
         "durable_queue",
+        "durable_removal",
         "durable_saga",
         "durable_subscription",
         "durable_timer",

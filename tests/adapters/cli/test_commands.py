@@ -273,7 +273,13 @@ def test_an_application_is_imported_from_the_current_directory(cli, module, name
     created = call("schema --create").json["created"]
 
     durable = [table.name for table in TABLES]
-    assert created == [*OUTBOX_TABLES, *durable, "outbox_format", "durable_position"]
+    assert created == [
+        *OUTBOX_TABLES,
+        *durable,
+        "outbox_format",
+        "durable_position",
+        "durable_removal",
+    ]
     assert call("status").json["pending"] == 0
 
 

@@ -170,6 +170,7 @@ def test_the_tables_are_created_only_on_request(cli):
         *(table.name for table in TABLES),
         "outbox_format",
         "durable_position",
+        "durable_removal",
     ]
     assert "CREATE TABLE durable_queue" in cli("schema --dialect mysql --durable").out
 

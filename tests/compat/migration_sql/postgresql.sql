@@ -100,6 +100,13 @@ CREATE TABLE durable_read_model (
     PRIMARY KEY (consumer_group, subscriber)
 );
 
+CREATE TABLE durable_removal (
+    consumer_group TEXT NOT NULL,
+    subscriber TEXT NOT NULL,
+    removed_at TIMESTAMP WITH TIME ZONE NOT NULL,
+    PRIMARY KEY (consumer_group, subscriber)
+);
+
 CREATE TABLE durable_saga (
     owner_key TEXT NOT NULL,
     outbox TEXT NOT NULL,

@@ -52,4 +52,10 @@ def downgrade() -> None:
     op.drop_table("shop_shipment")
     op.drop_table("shop_payment")
     op.drop_table("shop_checkout")
-    drop_tables(*LIBRARY_TABLES, "outbox_destination", "outbox_format", "durable_position")
+    drop_tables(
+        *LIBRARY_TABLES,
+        "outbox_destination",
+        "outbox_format",
+        "durable_position",
+        "durable_removal",
+    )
