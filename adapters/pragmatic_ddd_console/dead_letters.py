@@ -2,7 +2,6 @@
 
 import contextlib
 import datetime as dt
-import logging
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -13,6 +12,7 @@ import attrs
 from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.ports import ConsumerDeadLetter, OutboxEntry, OutboxStatus
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
@@ -31,7 +31,7 @@ from pragmatic_ddd_sqlalchemy.operations import (
     group_by_error,
 )
 
-_audit = logging.getLogger("pragmatic_ddd.console.audit")
+_audit = get_logger("pragmatic_ddd.console.audit")
 
 MAX_REASON_LENGTH = 500
 _MAX_LETTERS = 5000

@@ -29,7 +29,7 @@ from pragmatic_ddd_kafka.errors import KafkaStartError
 
 _logger = get_logger(__name__)
 
-_client_logger = logging.getLogger("pragmatic_ddd.kafka.librdkafka")
+_client_logger = get_logger("pragmatic_ddd.kafka.librdkafka")
 
 # These log facilities flood the log during an outage, or duplicate the error callback.
 _REDUNDANT_FACILITIES = frozenset({"FAIL", "ERROR", "REQTMOUT", "GETPID", "MAXPOLL", "FATAL"})

@@ -10,7 +10,6 @@ import datetime as dt
 import importlib
 import importlib.metadata
 import ipaddress
-import logging
 import math
 import os
 import re
@@ -131,7 +130,7 @@ def _replace_logging() -> None:
     """
     if _LOG_MODULE not in sys.modules:
         module = types.ModuleType(_LOG_MODULE, "The client's logger, without handlers.")
-        module.logger = logging.getLogger(LOGGER_NAME)  # type: ignore[attr-defined]  # a dynamic module
+        module.logger = get_logger(LOGGER_NAME)  # type: ignore[attr-defined]  # a dynamic module
         sys.modules[_LOG_MODULE] = module
 
 

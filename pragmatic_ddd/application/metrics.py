@@ -1,7 +1,6 @@
 """A no-op metrics implementation, and calls to ``IEventMetrics`` that never raise."""
 
 import datetime as dt
-import logging
 import threading
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
@@ -9,12 +8,13 @@ from typing import ParamSpec
 
 import attrs
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.ports.deliveries import SubscriberBacklog
 from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath, StallReason
 from pragmatic_ddd.ports.outbox_message import Backlog, Delivered
 from pragmatic_ddd.ports.timers import IgnoreReason, SagaBacklog, TimerBacklog, TimerKind
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 _P = ParamSpec("_P")
 

@@ -6,7 +6,6 @@ Callers accept a ``StartThread`` or ``StartTask`` function, so that tests can co
 import contextlib
 import contextvars
 import datetime as dt
-import logging
 import os
 import threading
 import time
@@ -15,9 +14,10 @@ from queue import Empty, SimpleQueue
 
 import attrs
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.application.background.process import reject_late_patching
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 # A signal that arrives just before a blocking wait does not interrupt it, and its handler runs
 # only afterwards. Waiting in short slices bounds that delay.

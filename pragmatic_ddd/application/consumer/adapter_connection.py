@@ -17,6 +17,7 @@ from typing import Final, TypeVar, cast
 
 import attrs
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.application.background.loop_factory import LoopThread
 from pragmatic_ddd.application.background.periodic import Reminder
 from pragmatic_ddd.application.background.threads import WakeUp, join_all, start_thread
@@ -25,7 +26,7 @@ from pragmatic_ddd.errors import SourceUnavailableError
 
 T = TypeVar("T")
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 # How long a coroutine may take to end after it was cancelled.
 CANCELLATION_MARGIN: Final = dt.timedelta(seconds=1)

@@ -26,6 +26,7 @@ import sys
 from collections.abc import Sequence
 from types import FrameType, TracebackType
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd._plain_text import escape_controls
 from pragmatic_ddd.application.durable.isolation import is_poison
 from pragmatic_ddd.application.durable.logged_tracebacks import LoggedTracebacks
@@ -38,9 +39,9 @@ from pragmatic_ddd.ports.deliveries import ClaimedDelivery, DeliveryStatus
 from pragmatic_ddd.ports.message_headers import CORRELATION_ID, MAX_HEADER_LENGTH
 
 # A logger of its own, so that a busy worker can turn off only these lines.
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 # The documented logger of failures.
-_failure_logger = logging.getLogger("pragmatic_ddd.application.durable.processing")
+_failure_logger = get_logger("pragmatic_ddd.application.durable.processing")
 
 _QUIET_CONFLICTS = 7  # attempts, which take up to two minutes with the default backoff
 

@@ -11,7 +11,6 @@ abandoning it takes its connection and its worker away instead.
 
 import contextlib
 import datetime as dt
-import logging
 import math
 import threading
 import time
@@ -19,13 +18,14 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextvars import ContextVar
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.application.durable.call_clock import CallClock
 from pragmatic_ddd.application.durable.call_stacks import CallStack
 from pragmatic_ddd.application.durable.config import RetryLater
 from pragmatic_ddd.application.durable.transaction_record import TransactionRecord
 from pragmatic_ddd.errors import ClaimLostError, HandlerTimeoutError
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 # How long a cancelled task may take to clean up.
 _CANCEL_SECONDS = 2.0

@@ -4,7 +4,6 @@ Each worker waits for its own mark, so a crash repeats at most one call per work
 commit skips rows that are locked or lost. Their workers then mark them alone, and only they wait.
 """
 
-import logging
 import threading
 import time
 from collections.abc import Collection, Sequence
@@ -12,12 +11,13 @@ from concurrent.futures import Future
 
 import attrs
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.application.background.threads import ReusedThreads, Task
 from pragmatic_ddd.application.durable.subscribers import IWorkers
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports.deliveries import ClaimedDelivery, IDeliveryStore
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 # The workers that a shared commit has released often end their next calls together too.
 _BURST_SECONDS = 0.01

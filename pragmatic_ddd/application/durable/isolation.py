@@ -15,19 +15,19 @@ The count starts again after a call that raises, a shutdown, a database outage o
 
 import contextlib
 import functools
-import logging
 import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import Future
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd._plain_text import escape_controls
 from pragmatic_ddd.application.durable.subscribers import DurableSubscriber
 from pragmatic_ddd.application.durable.supervision import CallSupervisor
 from pragmatic_ddd.application.logs.log_fields import delivery_fields
 from pragmatic_ddd.ports.deliveries import ClaimedDelivery
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 MAX_ISOLATED_CRASHES = 3
 

@@ -5,11 +5,11 @@ shutdown: the program can continue, and Python waits for thread pools at exit.
 """
 
 import contextlib
-import logging
 import threading
 import time
 from collections.abc import Callable, Sequence
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd._plain_text import escape_controls
 from pragmatic_ddd.application.background.process import busy_pool_threads
 from pragmatic_ddd.application.background.threads import JoinableThread
@@ -22,7 +22,7 @@ from pragmatic_ddd.application.logs.permanent_failures import failure_level
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports.deliveries import ClaimedQueue
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 _TICK_SECONDS = 0.1
 _RETRY_SECONDS = 1.0

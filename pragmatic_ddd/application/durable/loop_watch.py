@@ -11,7 +11,6 @@ the longest timeout of the running calls applies. Without a timeout, the process
 import asyncio
 import contextlib
 import datetime as dt
-import logging
 import math
 import sys
 import threading
@@ -21,12 +20,13 @@ from collections.abc import Callable
 
 import attrs
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.background.periodic import PeriodicRunner, PeriodicTask
 from pragmatic_ddd.application.durable.calls import HandlerCall
 from pragmatic_ddd.application.durable.supervision import CallSupervisor
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 _misuse = MisuseLog(__name__)
 
 _INTERVAL = dt.timedelta(milliseconds=100)

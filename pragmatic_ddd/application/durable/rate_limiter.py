@@ -8,7 +8,6 @@ twentieth of the period. All times are in seconds.
 
 import collections
 import datetime as dt
-import logging
 import math
 import threading
 import time
@@ -17,10 +16,11 @@ from typing import NamedTuple, Protocol
 
 import attrs
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.application.durable.bursts import Burst
 from pragmatic_ddd.application.durable.rate_limits import Permit, RateLimit
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 _MARGIN = 0.05  # of the period
 _HORIZON = 0.5  # how far ahead a booking may begin, and how long it may last

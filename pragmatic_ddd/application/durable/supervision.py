@@ -4,12 +4,12 @@ import concurrent.futures
 import contextlib
 import contextvars
 import functools
-import logging
 import threading
 import time
 from collections.abc import Callable, Collection
 from typing import NamedTuple, TypeVar
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd._plain_text import escape_controls
 from pragmatic_ddd.application.background.threads import start_thread
 from pragmatic_ddd.application.durable.calls import Callback, HandlerCall, current_call
@@ -20,7 +20,7 @@ from pragmatic_ddd.application.outbox.sending.timeouts import watchdog
 from pragmatic_ddd.errors import ClaimLostError
 from pragmatic_ddd.ports.deliveries import ClaimedQueue
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 T = TypeVar("T")
 

@@ -9,7 +9,6 @@ order. Ids that are reserved but unused when a process exits leave a permanent g
 
 import datetime as dt
 import inspect
-import logging
 import threading
 import time
 from collections import deque
@@ -19,6 +18,7 @@ from typing import NoReturn
 import attrs
 from attrs.validators import ge
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.application.background.process import reset_in_child
 from pragmatic_ddd.application.background.threads import StartThread, start_thread
 from pragmatic_ddd.application.inputs.arguments import (
@@ -30,7 +30,7 @@ from pragmatic_ddd.application.inputs.arguments import (
 from pragmatic_ddd.errors import IdAllocationError
 from pragmatic_ddd.ports.identifiers import IIdSegmentAllocator
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 _Sleep = Callable[[float], None]
 

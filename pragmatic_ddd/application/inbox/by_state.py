@@ -6,13 +6,13 @@ applied. The aggregate must be versioned, and every later state must still show 
 applied.
 """
 
-import logging
 from abc import abstractmethod
 from collections.abc import Callable, Collection, Hashable, Mapping
 from typing import Generic, Protocol, TypeVar
 
 import attrs
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.application.events.dispatch import reject_unfinished
 from pragmatic_ddd.application.inbox.arrival import is_redriven
 from pragmatic_ddd.application.inputs.arguments import (
@@ -38,7 +38,7 @@ EventT = TypeVar("EventT", bound=DomainEvent)
 AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
 StateT = TypeVar("StateT", bound=Hashable)
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 
 class IWaitsForReplicas(Protocol):

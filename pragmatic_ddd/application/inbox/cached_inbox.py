@@ -7,20 +7,20 @@ A first delivery costs two extra cache calls, so the cache helps only if duplica
 """
 
 import datetime as dt
-import logging
 import time
 from collections.abc import Callable
 from typing import Generic, TypeVar
 
 import attrs
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.application.inputs.arguments import implements, of_type
 from pragmatic_ddd.errors import InfrastructureError
 from pragmatic_ddd.ports.inbox import Arrival, EventGap, Handling, IInbox, IInboxCache
 
 WorkT = TypeVar("WorkT")
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 
 @attrs.define(kw_only=True, eq=False)

@@ -7,12 +7,12 @@ For example::
 The handler receives the event and the transaction that marks the event as handled.
 """
 
-import logging
 from collections.abc import Callable
 from typing import Generic, TypeVar
 
 import attrs
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.application.events.dispatch import reject_unfinished
 from pragmatic_ddd.application.inbox.arrival import arrival_of, fetched_arrival_of
@@ -27,7 +27,7 @@ from pragmatic_ddd.ports.inbox import Arrival, EventGap, Handling, IGapPolicy, I
 EventT = TypeVar("EventT", bound=DomainEvent)
 WorkT = TypeVar("WorkT")
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 _WAIT = Wait()
 # Shared, because several handlers can record their events under one subscriber name.

@@ -7,12 +7,12 @@ unnecessary, so reconcile aggregates whose last change is at least a few minutes
 """
 
 import enum
-import logging
 from collections.abc import Iterable, Mapping
 
 import attrs
 from attrs.validators import optional
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.application.inputs.arguments import check_non_blank, check_type, implements
 from pragmatic_ddd.errors import ConfigurationError, PragmaticError, ReconciliationError
 from pragmatic_ddd.ports.projections import (
@@ -22,7 +22,7 @@ from pragmatic_ddd.ports.projections import (
     IReconcileDedup,
 )
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 
 class ReconcileOutcome(enum.Enum):

@@ -1,7 +1,6 @@
 """Lets the eager publisher wait for its rows that the relay of the same process sends."""
 
 import datetime as dt
-import logging
 import threading
 import time
 from collections import deque
@@ -9,10 +8,11 @@ from collections.abc import Callable, Sequence
 
 import attrs
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.application.background.threads import start_thread
 from pragmatic_ddd.application.outbox.relay_progress import RelayProgress
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 _POLL_SECONDS = 0.02
 _ROWS_PER_QUERY = 500

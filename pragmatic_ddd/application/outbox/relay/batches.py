@@ -12,13 +12,13 @@ confirmed batch in the background::
 import contextvars
 import datetime as dt
 import functools
-import logging
 import time
 from collections import deque
 from collections.abc import Callable
 
 import attrs
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.application.background.threads import (
     ReusedThreads,
     StartTask,
@@ -44,7 +44,7 @@ from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath
 from pragmatic_ddd.ports.outbox import IOutboxStore, ISingleConnectionStore
 from pragmatic_ddd.ports.outbox_message import ClaimedMessage
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 _MAX_PREFETCH_DEPTH = 2  # a third adds no throughput
 _FULL_BATCHES_TO_RAISE_DEPTH = 16

@@ -16,7 +16,6 @@ outages across messages, whether a failure uses an attempt.
 """
 
 import datetime as dt
-import logging
 import math
 import threading
 import time
@@ -25,6 +24,7 @@ from collections.abc import Callable
 
 import attrs
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.application.background.backoff import Backoff
 from pragmatic_ddd.application.background.periodic import Reminder
@@ -48,7 +48,7 @@ from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath
 from pragmatic_ddd.ports.outbox_claim import STORED_RECEIPT
 from pragmatic_ddd.ports.outbox_message import ClaimedMessage, Delivered, FailedTry
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 _ZERO = dt.timedelta()
 _UNCONFIRMED_OUTAGE_THRESHOLD = 3

@@ -12,7 +12,6 @@ and after a failure the rest of the lane is released untried::
 An ``IRunPublisher`` stores only prefixes, so it gets whole lanes as runs: (a b c, d e, f).
 """
 
-import logging
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence, Sized
@@ -21,6 +20,7 @@ from typing import TypeGuard, cast
 
 import attrs
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.application.background.threads import StartTask, Task, start_task
 from pragmatic_ddd.application.message_context import AttemptState, current_attempt
 from pragmatic_ddd.application.outbox.sending.failure_classification import (
@@ -39,7 +39,7 @@ from pragmatic_ddd.ports.events import (
 from pragmatic_ddd.ports.outbox import IOutboxStore
 from pragmatic_ddd.ports.outbox_message import ClaimedMessage, OutboxMessage
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 _Lane = deque[ClaimedMessage]
 _PublishRuns = Callable[[Sequence[Sequence[OutboxMessage]]], Sequence[Sequence[object]]]

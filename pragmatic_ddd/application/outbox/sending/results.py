@@ -1,6 +1,5 @@
 """The progress and results of a batch, which are collected in memory and written together."""
 
-import logging
 import threading
 import time
 from collections import deque
@@ -8,6 +7,7 @@ from collections.abc import Callable, Sequence
 
 import attrs
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.application.logs.log_fields import message_fields
 from pragmatic_ddd.application.metrics import record_metric, report_confirmed
 from pragmatic_ddd.application.outbox.sending.own_work import NO_OWN_WORK, IOwnWork
@@ -15,7 +15,7 @@ from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath
 from pragmatic_ddd.ports.outbox import IOutboxStore
 from pragmatic_ddd.ports.outbox_message import ClaimedMessage, Delivered, FailedTry
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 
 def report_sent(metrics: IEventMetrics, recorded: Sequence[Delivered], path: PublishPath) -> None:

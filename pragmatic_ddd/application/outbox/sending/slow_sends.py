@@ -14,13 +14,13 @@ batch instead, because a handler may be using that connection.
 
 import contextvars
 import datetime as dt
-import logging
 import time
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
 import attrs
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.application.background.threads import StartTask, Task, WakeUp
 from pragmatic_ddd.application.logs.log_fields import message_fields
 from pragmatic_ddd.application.outbox.backoff import RelayErrors
@@ -30,7 +30,7 @@ from pragmatic_ddd.application.outbox.sending.timeouts import watchdog
 from pragmatic_ddd.ports.metrics import PublishPath
 from pragmatic_ddd.ports.outbox_message import ClaimedMessage, Delivered, FailedTry
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 ResultT = TypeVar("ResultT", Delivered, FailedTry)
 

@@ -6,13 +6,13 @@ health check.
 
 import datetime as dt
 import functools
-import logging
 import time
 from collections.abc import Callable
 from typing import TypeVar, cast
 
 import attrs
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.application.metrics import record_metric
 from pragmatic_ddd.application.outbox.config import OutboxRelayConfig
 from pragmatic_ddd.application.outbox.sending.timeouts import watchdog
@@ -22,7 +22,7 @@ from pragmatic_ddd.ports.outbox import StoreCall, current_store_call
 
 StoreT = TypeVar("StoreT")
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 _MIN_DEFAULT_STORE_TIMEOUT = dt.timedelta(seconds=2)
 

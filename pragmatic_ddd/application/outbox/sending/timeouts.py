@@ -6,16 +6,16 @@ a call that returns in time costs a few microseconds.
 
 import contextlib
 import functools
-import logging
 import threading
 import time
 from collections.abc import Callable
 
 import attrs
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.application.background.process import reset_in_child
 
-_logger = logging.getLogger(__name__)
+_logger = get_logger(__name__)
 
 _TICK_SECONDS = 0.1
 _IDLE_SECONDS = 2.0
