@@ -3,9 +3,7 @@
 import datetime as dt
 import re
 
-from pragmatic_ddd.application.logs.log_lines import (
-    without_passwords as without_passwords,  # noqa: PLC0414  # the core needs it too
-)
+from pragmatic_ddd._secret_text import without_passwords as without_passwords  # noqa: PLC0414
 
 _UNITS = (("d", 86400), ("h", 3600), ("min", 60), ("s", 1))
 # What precedes the name of the subscriber that failed, in process and behind a broker.

@@ -21,7 +21,7 @@ from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.application.background.loop_factory import LoopThread
 from pragmatic_ddd.application.background.periodic import Reminder
 from pragmatic_ddd.application.background.threads import WakeUp, join_all, start_thread
-from pragmatic_ddd.application.logs.log_lines import describe_error, without_passwords
+from pragmatic_ddd.application.logs.log_lines import describe_error
 from pragmatic_ddd.errors import SourceUnavailableError
 
 T = TypeVar("T")
@@ -240,4 +240,4 @@ class AdapterConnection:
 
 
 def _describe(error: BaseException) -> str:
-    return without_passwords(describe_error(error))
+    return describe_error(error)

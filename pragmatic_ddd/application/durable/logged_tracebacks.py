@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import attrs
 
-from pragmatic_ddd.application.events.handler_errors import linked_errors
+from pragmatic_ddd._redaction import linked_errors
 
 _REPEAT_SECONDS = 600.0  # after this time, the same traceback is logged again
 _MAX_TRACEBACKS = 1000

@@ -5,6 +5,7 @@ import re
 import traceback
 from typing import Final
 
+from pragmatic_ddd._redaction import redacted_error
 from pragmatic_ddd.application.events.wire_format import DEAD_LETTER_AT
 from pragmatic_ddd.application.logs.log_lines import error_text
 from pragmatic_ddd.ports.consumer import Failure
@@ -21,7 +22,7 @@ def dead_letter_headers(failure: Failure, *, short: bool = False) -> dict[str, s
         failure: The message's last failure.
         short: Truncate the error further, for a message that would otherwise be too large.
     """
-    error = "".join(traceback.format_exception_only(failure.error)).strip()
+    error = "".join(traceback.format_exception_only(redacted_error(failure.error))).strip()
     if isinstance(failure.error, BaseExceptionGroup):
         error = f"{type(failure.error).__name__}: {error_text(failure.error)}"
     limit = _SHORT_ERROR_CHARACTERS if short else _MAX_ERROR_CHARACTERS

@@ -2,8 +2,8 @@
 
 import signal
 import traceback
-from collections.abc import Iterator
 
+from pragmatic_ddd._redaction import linked_errors
 from pragmatic_ddd.application.background.threads import in_main_thread
 
 
@@ -14,21 +14,6 @@ def as_failure(error: BaseException) -> Exception:
     failure = RuntimeError(f"the subscriber raised {error!r}")
     failure.__cause__ = error
     return failure
-
-
-def linked_errors(error: BaseException) -> Iterator[BaseException]:
-    """Yield an error, and all that are chained to it or grouped in it."""
-    seen: set[int] = set()
-    pending: list[BaseException | None] = [error]
-    while pending:
-        current = pending.pop()
-        if current is None or id(current) in seen:
-            continue
-        seen.add(id(current))
-        yield current
-        pending += [current.__cause__, current.__context__]
-        if isinstance(current, BaseExceptionGroup):
-            pending += current.exceptions
 
 
 def release_frames(error: BaseException) -> None:

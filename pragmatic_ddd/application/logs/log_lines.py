@@ -1,17 +1,16 @@
 """Formats errors and log records so that each takes one line of a process's output."""
 
 import logging
-import re
 from collections.abc import Iterator
 from types import TracebackType
 
+from pragmatic_ddd._redaction import redacted_text
 from pragmatic_ddd.errors import PragmaticError
 
 _MAX_LINE_LENGTH = 1000
 _MEMBERS_LENGTH = 850  # leaves room in a line for the group's own text
 _MIN_MEMBER_LENGTH = 100
 _INDENT = "    "
-_PASSWORD = re.compile(r"(://[^\s:/]*:)\S*(?=@)|(password=)[^\s&]+", re.IGNORECASE)
 
 _ExcInfo = tuple[type[BaseException], BaseException, TracebackType | None] | tuple[None, None, None]
 
@@ -26,25 +25,23 @@ def describe_error(error: BaseException) -> str:
 
 
 def error_text(error: BaseException | None) -> str:
-    """Return an error's text. That of a group, which only counts its members, also lists them."""
-    if not isinstance(error, BaseExceptionGroup):
+    """Return an error's text without secrets. That of a group also lists its members."""
+    if error is None:
         return str(error)
+    text = redacted_text(str(error), error)
+    if not isinstance(error, BaseExceptionGroup):
+        return text
     members = dict.fromkeys(map(_describe_member, _leaves(error)))
     # One long error must not push the others out of the line.
     share = max(_MEMBERS_LENGTH // len(members), _MIN_MEMBER_LENGTH)
     listed = "; ".join(one_line(member, share) for member in members)
-    return f"{error}: {one_line(listed)}"
+    return f"{text}: {one_line(listed)}"
 
 
 def one_line(text: str, max_length: int = _MAX_LINE_LENGTH) -> str:
     """Collapse text to one line and truncate it to a readable length."""
     line = " ".join(text.split())
     return line if len(line) <= max_length else f"{line[: max_length - 1]}…"
-
-
-def without_passwords(text: str) -> str:
-    """Mask the password of each URL and connection string."""
-    return _PASSWORD.sub(r"\1\2***", text)
 
 
 class OneLineFormatter(logging.Formatter):
@@ -87,7 +84,7 @@ def _leaves(group: BaseExceptionGroup[BaseException]) -> Iterator[BaseException]
 def _describe_member(error: BaseException) -> str:
     name = type(error).__name__
     try:
-        return f"{name}: {error}".removesuffix(": ")
+        return f"{name}: {error_text(error)}".removesuffix(": ")
     except Exception as failure:  # noqa: BLE001  # a broken __str__ must not hide the others
         return f"{name}, whose __str__ raised {type(failure).__name__}"
 
