@@ -34,6 +34,7 @@ from sqlalchemy.exc import (
 )
 from sqlalchemy.orm.exc import ObjectDeletedError, StaleDataError
 
+from pragmatic_ddd._redaction import redacted_text
 from pragmatic_ddd.application.logs.permanent_failures import mark_permanent
 from pragmatic_ddd.errors import (
     CommitOutcomeUnknownError,
@@ -208,7 +209,7 @@ def conflicts_translated() -> Iterator[None]:
         yield
     except DBAPIError as error:  # first: it may be a StaleDataError whose text has the parameters
         if Cause.CONCURRENT_UPDATE in causes_of(error):
-            raise ConcurrencyError(f"{type(error.orig).__name__}: {error.orig}") from error
+            raise ConcurrencyError(_describe(error)) from error
         if (hidden := _reason(error)) and Cause.CONCURRENT_UPDATE in causes_of(hidden):
             raise SerializationFailureError(_describe(hidden)) from error
         raise
@@ -288,7 +289,7 @@ def translate_error(
         error.hide_parameters = True  # keeps payloads out of tracebacks
     if not isinstance(error, DBAPIError):
         kind = InvalidValueError if isinstance(error, StatementError) else OutboxStoreError
-        result = kind(f"{type(error).__name__}: {error}")
+        result = kind(redacted_text(f"{type(error).__name__}: {error}", error))
     else:
         if connection is not None:
             _invalidate_if_unusable(connection, error)
@@ -319,7 +320,8 @@ def unknown_outcome(error: Exception, *, keeps_class: bool = False) -> CommitOut
 
 def _describe(error: BaseException) -> str:
     cause = getattr(error, "orig", error)
-    return f"{type(cause).__name__}: {cause}".removesuffix(": ")  # a timeout may have no message
+    text = f"{type(cause).__name__}: {cause}".removesuffix(": ")  # a timeout may have no message
+    return redacted_text(text, error)
 
 
 def _needs_repair(error: SQLAlchemyError) -> bool:
@@ -346,7 +348,7 @@ def _is_unusable_after(error: BaseException) -> bool:
 
 
 def _translate_driver_error(error: DBAPIError, table: sa.Table | None) -> OutboxStoreError:
-    text = with_notes(f"{type(error.orig).__name__}: {error.orig}", error)
+    text = with_notes(_describe(error), error)
     if table is not None and _is_missing(table, error):
         statements = table.info.get(DDL, "ddl")
         fix = f"create it with the statements from {statements}()"

@@ -20,6 +20,7 @@ import sqlalchemy as sa
 from sqlalchemy.exc import DBAPIError, IntegrityError, SQLAlchemyError
 from sqlalchemy.util import concurrency
 
+from pragmatic_ddd._redaction import redacted_text
 from pragmatic_ddd.application.background.process import reset_in_child
 from pragmatic_ddd.application.inputs.arguments import check_count, check_non_blank, of_type
 from pragmatic_ddd.errors import (
@@ -225,7 +226,7 @@ class SqlAlchemySegmentAllocator:
                 return work(connection)
 
     def _describe(self, error: Exception) -> str:
-        text = f"{type(error).__name__}: {getattr(error, 'orig', error)}"
+        text = redacted_text(f"{type(error).__name__}: {getattr(error, 'orig', error)}", error)
         if self.table.name in text:
             text += f"; if table {self.table.fullname} is missing, create it with id_segment_ddl()"
         return text

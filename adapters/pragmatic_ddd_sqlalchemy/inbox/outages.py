@@ -17,6 +17,7 @@ from time import monotonic
 import attrs
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 
+from pragmatic_ddd._redaction import redacted_text
 from pragmatic_ddd.errors import (
     InboxUnavailableError,
     OutboxStoreError,
@@ -114,6 +115,7 @@ def unavailable(error: Exception) -> InboxUnavailableError:
     """Return the error for an outage. It also matches ``except`` clauses for a database error."""
     cause = error.orig if isinstance(error, DBAPIError) else error  # omits the parameters
     reason = str(cause) if isinstance(cause, PragmaticError) else f"{type(cause).__name__}: {cause}"
+    reason = redacted_text(reason, error)
     if isinstance(error, DBAPIError):
         reason = with_notes(reason, error)
     message = f"the inbox cannot use its database: {reason}"
