@@ -26,7 +26,7 @@ import attrs
 
 from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd._plain_text import short_repr
-from pragmatic_ddd.application.background.backoff import Backoff
+from pragmatic_ddd.application.background.backoff import Backoff, attempts_in_a_day
 from pragmatic_ddd.application.background.periodic import Reminder
 from pragmatic_ddd.application.background.process import reset_in_child
 from pragmatic_ddd.application.background.threads import in_main_thread
@@ -36,6 +36,7 @@ from pragmatic_ddd.application.logs.permanent_failures import needs_reminder
 from pragmatic_ddd.application.metrics import record_metric
 from pragmatic_ddd.application.outbox.sending.results import BatchResults
 from pragmatic_ddd.errors import (
+    IN_PROCESS_TOPIC,
     BrokerUnavailableError,
     EventPublishError,
     EventUnconfirmedError,
@@ -57,6 +58,9 @@ _PARTITION_WARNING_INTERVAL_SECONDS = 30.0
 _PROBE_BACKOFF = Backoff(base=dt.timedelta(seconds=1), cap=dt.timedelta(seconds=30))
 # The same cap as for probes, so that aggregates resume soon after their broker recovers.
 _PARTIAL_OUTAGE_BACKOFF_CAP = dt.timedelta(seconds=30)
+# The default where each attempt does harm: it crashes a process, or calls the in-process
+# subscribers again that have already succeeded.
+_HARMFUL_ATTEMPTS = 10
 
 
 @attrs.define(eq=False)
@@ -226,20 +230,21 @@ class ResultClassifier:
     Attributes:
         health: Decides whether a failure counts as an attempt.
         backoff: The retry schedule.
-        max_attempts: The number of counted attempts after which a message is dead-lettered.
+        max_attempts: The number of counted attempts after which a message is dead-lettered, or
+            ``None`` for the default, which depends on the failure.
         metrics: Counts failed sends.
         path: Identifies the eager path or the relay in logs and metrics.
     """
 
     health: BrokerHealth
     backoff: Backoff
-    max_attempts: int
+    max_attempts: int | None
     metrics: IEventMetrics
     path: PublishPath
 
     def dead_letter_if_exhausted(self, claimed: ClaimedMessage, outcome: BatchResults) -> bool:
         """Dead-letter a message if expired leases used up its attempts; return whether they did."""
-        if claimed.taken_over and claimed.attempts >= self.max_attempts:
+        if claimed.taken_over and self._has_expired_too_often(claimed):
             error = f"lease expired after {claimed.attempts} attempts: the sender crashed or hung"
             outcome.dead.append(FailedTry(claimed=claimed, error=error, counted=False))
             self.health.give_back_probe()
@@ -287,6 +292,21 @@ class ResultClassifier:
             retry_in=self.backoff.delay(claimed.failures + 1),
         )
 
+    def _has_expired_too_often(self, claimed: ClaimedMessage) -> bool:
+        if self.max_attempts is not None:
+            return claimed.attempts >= self.max_attempts
+        # An expired lease is an attempt without a failure, so at least this many have expired.
+        expired_leases = claimed.attempts - claimed.failures
+        is_exhausted = claimed.attempts >= attempts_in_a_day(self.backoff)
+        return is_exhausted or expired_leases >= _HARMFUL_ATTEMPTS
+
+    def _attempts_for(self, error: BaseException) -> int:
+        if self.max_attempts is not None:
+            return self.max_attempts
+        if isinstance(error, EventPublishError) and error.topic == IN_PROCESS_TOPIC:
+            return _HARMFUL_ATTEMPTS
+        return attempts_in_a_day(self.backoff)
+
     def _add_failure(
         self, claimed: ClaimedMessage, error: BaseException, outcome: BatchResults, *, final: bool
     ) -> bool:
@@ -302,7 +322,7 @@ class ResultClassifier:
             counted=counted,
             retry_in=backoff.delay(claimed.failures + 1),
         )
-        if final or (counted and claimed.attempts + 1 >= self.max_attempts):
+        if final or (counted and claimed.attempts + 1 >= self._attempts_for(error)):
             outcome.dead.append(failed)
         else:
             outcome.failed.append(failed)
@@ -326,7 +346,7 @@ class ResultClassifier:
             message.aggregate_id,
             "" if counted else " (not counted)",
             claimed.attempts + counted,
-            self.max_attempts,
+            self._attempts_for(error),
             _describe(error),
             # The cause of this class is the error of an in-process subscriber, if any.
             exc_info=error.__cause__ if type(error) is EventPublishError else None,
