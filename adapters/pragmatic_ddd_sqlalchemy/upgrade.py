@@ -11,6 +11,7 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd_sqlalchemy.durable.tables import (
+    ADDED_TIMER_COLUMNS,
     FIRST_TIMER_MESSAGE_INDEX,
     TIMER_MESSAGE_INDEX,
     first_durable_tables,
@@ -22,7 +23,7 @@ from pragmatic_ddd_sqlalchemy.tables import creation_ddl
 Statement = sa.schema.ExecutableDDLElement
 
 # By table name: what a table with rows may lack, because it was added to the first definition.
-_ADDED_COLUMNS = {"durable_subscription": ["is_job"]}
+_ADDED_COLUMNS = {"durable_subscription": ["is_job"], "durable_timer": [*ADDED_TIMER_COLUMNS]}
 _ADDED_INDEXES = {"durable_timer": [TIMER_MESSAGE_INDEX]}
 
 

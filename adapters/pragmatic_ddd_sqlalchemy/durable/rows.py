@@ -137,13 +137,22 @@ class TimerSummary(TimerType):
 
 
 class TimerRow(TimerSummary):
-    """All columns of a timer. A recurring one has a schedule instead of an encoded event."""
+    """All columns of a timer. A recurring one has a schedule instead of an encoded event.
+
+    Attributes:
+        next_cron: An edited schedule, which applies once no tick of the stored one is due.
+        next_timezone: Its time zone.
+        tenant_schemas: The schemas that a job's session had selected, as a JSON object.
+    """
 
     owner_key: str
     outbox: str
     event_version: int | None
     payload: str | None
     headers: str | None
+    next_cron: str | None
+    next_timezone: str | None
+    tenant_schemas: str | None
 
 
 class SagaRow(TypedDict):
