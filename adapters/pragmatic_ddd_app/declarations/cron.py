@@ -1,9 +1,6 @@
-"""Translates common cron dialects to the one that cronsim parses, and finds likely mistakes."""
+"""Translates common cron dialects to the one that cronsim parses, and rejects mistakes."""
 
 import re
-from collections.abc import Iterator
-
-from pragmatic_ddd.application.diagnosis import Problem, warning
 
 _MACROS = {
     "@yearly": "0 0 1 1 *",
@@ -25,8 +22,7 @@ _RANGE_TO_SUNDAY = re.compile(r"\b(MON|TUE|WED|THU|FRI|SAT|[1-6])-(?:SUN|0)\b", 
 def expand(expression: str) -> str:
     """Return the form to store.
 
-    It must not change: a relay would take another text for an edited schedule, and skip the ticks
-    that are due.
+    It must not change, because a relay would take another text for an edited schedule.
 
     Raises:
         ValueError: It is invalid or ambiguous. The values of the fields are left to cronsim.
@@ -42,6 +38,7 @@ def expand(expression: str) -> str:
     fields["weekday"] = _RANGE_TO_SUNDAY.sub(r"\1-7", fields["weekday"])
     for name, field in fields.items():
         _check_ranges(name, field)
+        _check_steps(name, field)
     if fields["second"] == "0":
         del fields["second"]
     return " ".join(fields.values())
@@ -53,19 +50,6 @@ def split_fixed_second(expression: str) -> tuple[int, str]:
     if re.fullmatch("0*[0-5]?[0-9]", second):
         return int(second), " ".join(others)
     return 0, expression
-
-
-def step_warnings(expression: str) -> Iterator[Problem]:
-    """Yield a warning for each step that is longer than its field."""
-    for name, field in _fields(expression).items():
-        cycle = _CYCLES[name]
-        if any(int(step) > cycle for step in re.findall("/([0-9]+)", field)):
-            problem = (
-                f"the step in {field!r} exceeds the {cycle} values of the {name} field, so the "
-                "event is published more often than the step suggests"
-            )
-            fix = 'remove the step, or use a larger unit, as in "0 */2 * * *" for 120 minutes'
-            yield warning(problem, fix)
 
 
 def _fields(expression: str) -> dict[str, str]:
@@ -102,3 +86,13 @@ def _check_ranges(name: str, field: str) -> None:
                 f"the {name} range {'-'.join(bounds)} cannot wrap around: split it in two, as in "
                 "22-23,0-2 for the hours 22-2"
             )
+
+
+def _check_steps(name: str, field: str) -> None:
+    cycle = _CYCLES[name]
+    if any(int(step) > cycle for step in re.findall("/([0-9]+)", field)):
+        raise ValueError(
+            f"the step in {field!r} exceeds the {cycle} values of the {name} field, so it would "
+            "tick more often than the step suggests: remove the step, or use a larger unit, as in "
+            '"0 */2 * * *" for 120 minutes'
+        )
