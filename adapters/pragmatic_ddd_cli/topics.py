@@ -19,8 +19,9 @@ from pragmatic_ddd_cli.terminal import (
     print_remark,
     print_table,
 )
+from pragmatic_ddd_cli.topic_move import move
 
-cli = typer.Typer(help="Create topics, and set a position in them.")
+cli = typer.Typer(help="Create topics, set a position in them, and move an aggregate type.")
 
 
 @cli.command()
@@ -128,3 +129,4 @@ def create(
 
 
 cli.command()(seek)
+cli.command()(move)

@@ -23,7 +23,13 @@ _OF_FORMAT_9 = (
     "durable_timer",
     "durable_saga",
 )
-_ADDED_IN_FORMAT_10 = ("outbox_destination", "outbox_format", "durable_position", "durable_removal")
+_ADDED_IN_FORMAT_10 = (
+    "outbox_destination",
+    "outbox_format",
+    "outbox_topic",
+    "durable_position",
+    "durable_removal",
+)
 
 
 def create_tables(*names: str, schema: str | None = None) -> None:

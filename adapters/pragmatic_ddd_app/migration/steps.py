@@ -74,6 +74,7 @@ class Migration:
             destination = self._transaction(self._check)
             self._change_tables()
             self._insert(functools.partial(self._record_destination, destination))
+            self._transaction(self._record_topics)
             backlog = self._receive_backlog()
             if not self.skip_broker:
                 self._adopt_positions()
@@ -155,6 +156,21 @@ class Migration:
         if row.read(connection) is None:
             row.insert(connection, destination)
         DestinationTimer(self.wiring.store.table).fence(connection)
+
+    def _record_topics(self, connection: sa.Connection) -> None:
+        """Record the outbox's events, so that the next commit does not decide their topic.
+
+        An aggregate type on two topics is left for the start to reject, because only its present
+        settings lead to the broker's backlog.
+        """
+        check = self.wiring.topic_check
+        if check is None:
+            return
+        columns = self.wiring.store.table.c
+        pairs = sa.select(columns.aggregate_type, columns.event_type).distinct()
+        versioned = connection.execute(pairs.where(columns.aggregate_version.is_not(None)))
+        routes = check.routes_of(versioned.tuples().all())
+        check.rows.add(connection, routes - check.rows.read(connection))
 
     def _receive_backlog(self) -> BrokerBacklog | None:
         """Store what the broker still has, and return its backlog if it was contacted."""

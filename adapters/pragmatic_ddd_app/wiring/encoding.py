@@ -20,7 +20,7 @@ class ApplicationEncoding(EventEncoding):
         event_names: The stable names of the application's events.
         has_custom_serializer: Whether the program has given the serializer.
         size_remedy: How to send a larger event.
-        check: Raises ``EventSerializationError`` for a message that cannot be sent, and may warn.
+        check: Raises ``EventSerializationError`` for a message that cannot be sent.
     """
 
     event_names: frozenset[str]

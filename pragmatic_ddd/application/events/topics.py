@@ -9,7 +9,6 @@ from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.application.configuration.binding import warn_of_unknown_key
 from pragmatic_ddd.application.configuration.sources import (
     keys_of,
-    lists_keys,
     origin_of,
     variable_of,
     variables_of,
@@ -127,23 +126,6 @@ class ConfigurableTopicResolver:
         except ValueError as error:
             raise ConfigurationError([f"{key} = {short_repr(topic)}: {error}"]) from error
         return topic
-
-
-def only_topic(resolver: object) -> str | None:
-    """Return the topic of every outbox row, unless the resolver may choose one for each event."""
-    if type(resolver) is not ConfigurableTopicResolver or not lists_keys(resolver.source):
-        return None
-    names = {variable_of(str(key)) for key in keys_of(resolver.source)}
-    names |= {name for _, name in variables_of(resolver.source)}
-    for name in names - {variable_of(_DEFAULT)}:
-        # An outbox row is never addressed to one subscriber.
-        is_of_subscriber = name.startswith(variable_of(f"{_PREFIX}.subscriber."))
-        if name.startswith(variable_of(f"{_PREFIX}.")) and not is_of_subscriber:
-            return None
-    try:
-        return resolver.resolve("default")
-    except ConfigurationError:
-        return None
 
 
 def _keys(event_type: str, subscriber: str | None) -> list[str]:
