@@ -217,11 +217,14 @@ class OutboxRows:
         """Return statistics for the unsent rows."""
         rows = list(self.unsent())
         oldest = min((row.created_at for row in rows if row.is_open), default=now)
+        failing = [row for row in rows if row.is_open and row.attempts and row.failures]
+        oldest_failing = min((row.created_at for row in failing), default=now)
         return Backlog(
             pending=sum(row.status is OutboxStatus.PENDING for row in rows),
             processing=sum(row.status is OutboxStatus.PROCESSING for row in rows),
             failed=sum(row.status is OutboxStatus.FAILED for row in rows),
             oldest_unsent_age=max(now - oldest, dt.timedelta()),
+            oldest_failing_age=max(now - oldest_failing, dt.timedelta()),
         )
 
     def claimable(

@@ -60,6 +60,11 @@ class Instruments:
             "Age of the oldest pending or processing row.",
             ["outbox"],
         )
+        self.oldest_failing_age = gauge(
+            "outbox_oldest_failing_age_seconds",
+            "Age of the oldest row that has used an attempt and is being retried.",
+            ["outbox"],
+        )
         self.unconfirmed = gauge(
             "outbox_unconfirmed",
             "Rows stored in cdc mode and not confirmed yet. outbox_backlog excludes them.",

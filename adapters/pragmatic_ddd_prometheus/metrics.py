@@ -100,6 +100,8 @@ class PrometheusMetrics(IEventMetrics):
             self._instruments.backlog.labels(self._outbox, state).set(getattr(backlog, state))
         age = backlog.oldest_unsent_age.total_seconds()
         self._instruments.oldest_unsent_age.labels(self._outbox).set(age)
+        failing_age = backlog.oldest_failing_age.total_seconds()
+        self._instruments.oldest_failing_age.labels(self._outbox).set(failing_age)
         self._instruments.unconfirmed.labels(self._outbox).set(backlog.unconfirmed)
         lag = backlog.oldest_unconfirmed_age.total_seconds()
         self._instruments.cdc_lag.labels(self._outbox).set(lag)

@@ -23,7 +23,11 @@ from pragmatic_ddd_sqlalchemy.tables import creation_ddl
 Statement = sa.schema.ExecutableDDLElement
 
 # By table name: what a table with rows may lack, because it was added to the first definition.
-_ADDED_COLUMNS = {"durable_subscription": ["is_job"], "durable_timer": [*ADDED_TIMER_COLUMNS]}
+_ADDED_COLUMNS = {
+    "durable_delivery": ["failing_since"],
+    "durable_subscription": ["is_job"],
+    "durable_timer": [*ADDED_TIMER_COLUMNS],
+}
 _ADDED_INDEXES = {"durable_timer": [TIMER_MESSAGE_INDEX]}
 
 

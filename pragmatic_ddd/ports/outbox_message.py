@@ -229,6 +229,8 @@ class Backlog:
             Includes rows awaiting a retry or blocked by a dead letter, but not dead letters.
         unconfirmed: Rows that were stored in ``cdc`` mode and are not confirmed yet.
         oldest_unconfirmed_age: Age of the oldest of them, which is the connector's lag, or zero.
+        oldest_failing_age: Age of the oldest PENDING or PROCESSING row that has failed and used an
+            attempt, or zero.
     """
 
     pending: int
@@ -237,3 +239,4 @@ class Backlog:
     oldest_unsent_age: dt.timedelta
     unconfirmed: int = 0
     oldest_unconfirmed_age: dt.timedelta = dt.timedelta()
+    oldest_failing_age: dt.timedelta = dt.timedelta()

@@ -31,6 +31,33 @@ tests:
               summary: 2 FAILED event(s) of shop (outbox default) block their aggregates
               runbook_url: docs/how-to/runbook.md#dead-letters
 
+  - name: an event has been failing for 30 minutes, in the outbox and in a subscriber
+    interval: 1m
+    input_series:
+      - series: pragmatic_ddd_outbox_oldest_failing_age_seconds{job="shop", outbox="default"}
+        values: 0+60x30 0
+      - series: pragmatic_ddd_subscriber_oldest_failing_age_seconds{job="shop", outbox="default", group="store", subscriber="ship"}
+        values: 0+60x30 0
+    alert_rule_test:
+      - {alertname: OutboxEventFailing, eval_time: 29m}
+      - {alertname: SubscriberEventFailing, eval_time: 29m}
+      - alertname: OutboxEventFailing
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: shop, outbox: default, severity: critical}
+            exp_annotations:
+              summary: A failing event of shop (outbox default) has been unsent for 30m 0s
+              runbook_url: docs/how-to/runbook.md#failing-sends
+      - alertname: SubscriberEventFailing
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: shop, outbox: default, group: store, subscriber: ship, severity: critical}
+            exp_annotations:
+              summary: An event has been failing for 30m 0s in subscriber ship of shop (outbox default)
+              runbook_url: docs/how-to/runbook.md#failing-event
+      - {alertname: OutboxEventFailing, eval_time: 31m}
+      - {alertname: SubscriberEventFailing, eval_time: 31m}
+
   - name: the oldest event passes five minutes
     interval: 1m
     input_series:

@@ -139,6 +139,7 @@ def live_ddl(engine, schema=None):
                 query = "SELECT sql FROM sqlite_master WHERE tbl_name = ? AND sql IS NOT NULL"
                 # SQLite appends an added column to the line of the last one.
                 text = "\n".join(run(query, (name,)).scalars()).replace(", is_job", "\n\tis_job")
+                text = text.replace(", failing_since", "\n\tfailing_since")
             else:
                 text = run(f"SHOW CREATE TABLE {name}").one()[1]
             described[name] = sorted(line.strip(", ") for line in text.splitlines())

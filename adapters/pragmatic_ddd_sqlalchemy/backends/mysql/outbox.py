@@ -282,6 +282,9 @@ SELECT count(IF(o.status = 'PENDING', 1, NULL)) AS pending,
     count(IF(o.status = 'FAILED', 1, NULL)) AS failed,
     TIMESTAMPDIFF(MICROSECOND, min(IF(o.status = 'FAILED', NULL, o.created_at)),
         UTC_TIMESTAMP(6)) / 1000000 AS oldest_age,
+    TIMESTAMPDIFF(MICROSECOND,
+        min(IF(o.status <> 'FAILED' AND o.attempts > 0 AND o.failures > 0, o.created_at, NULL)),
+        UTC_TIMESTAMP(6)) / 1000000 AS failing_age,
     (SELECT max(s.sent_at) FROM {outbox} AS s) = {mark} AS has_unconfirmed
 FROM {outbox} AS o FORCE INDEX ({unsent}) WHERE o.unsent = 1
 """,

@@ -280,9 +280,12 @@ SELECT count(*) FILTER (WHERE o.status = 'PENDING') AS pending,
         SELECT 1 FROM {outbox} AS f WHERE f.status = 'FAILED' ORDER BY f.id {all_by_index}
     ) AS f) AS failed,
     EXTRACT(EPOCH FROM clock_timestamp() - min(o.created_at)) AS oldest_age,
+    EXTRACT(EPOCH FROM clock_timestamp()
+        - min(o.created_at) FILTER (WHERE o.attempts > 0 AND o.failures > 0)) AS failing_age,
     (SELECT max(s.sent_at) FROM {outbox} AS s) = {mark} AS has_unconfirmed
 FROM (
-    SELECT o.status, o.created_at FROM {outbox} AS o WHERE o.status IN ('PENDING', 'PROCESSING')
+    SELECT o.status, o.created_at, o.attempts, o.failures FROM {outbox} AS o
+    WHERE o.status IN ('PENDING', 'PROCESSING')
     ORDER BY o.due_at, o.id {all_by_index}
 ) AS o
 """,

@@ -264,6 +264,9 @@ SELECT count(CASE WHEN o.status = 'PENDING' THEN 1 END) AS pending,
     count(CASE WHEN o.status = 'FAILED' THEN 1 END) AS failed,
     round((julianday('now') - julianday(min(CASE WHEN o.status <> 'FAILED' THEN o.created_at END)))
         * 86400.0, 3) AS oldest_age,
+    round((julianday('now') - julianday(min(CASE
+        WHEN o.status <> 'FAILED' AND o.attempts > 0 AND o.failures > 0 THEN o.created_at END)))
+        * 86400.0, 3) AS failing_age,
     0 AS has_unconfirmed
 FROM {outbox} AS o WHERE o.status NOT IN ('SENT', 'SKIPPED')
 """,
