@@ -120,6 +120,8 @@ def erase(
     and DELETE on `durable_timer` and `durable_queue`.
     """
     with opened(app, database, table) as target, _checking_arguments():
+        if target.app is not None:  # MySQL hides a table without a grant, which would be left out
+            target.require(*target.subscribers().tables)
         run = functools.partial(
             HistoryOperations(target.subscribers(group)).erase,
             aggregate_type,

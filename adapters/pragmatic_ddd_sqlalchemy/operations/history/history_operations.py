@@ -48,6 +48,8 @@ class HistoryOperations:
     def __init__(self, subscribers: SubscriberOperations, rows: TimerRows | None = None) -> None:
         self._timers = TimerOperations(subscribers, rows)
         self._rows = rows or TimerRows(subscribers.tables, subscribers.store)
+        # An application passes its rows, and always declares the durable tables.
+        self._has_durable_tables = rows is not None
         self.group = subscribers.group
         self._subscribers = subscribers
 
@@ -129,6 +131,7 @@ class HistoryOperations:
         check_non_blank("reason", reason)
         check_type("discard_unfinished", discard_unfinished, bool)
         check_type("dry_run", dry_run, bool)
+        search = attrs.evolve(search, requires_durable=self._has_durable_tables)
         search, other_ids = self._as_stored(search)
         erasure = Erasure(
             search=search,
