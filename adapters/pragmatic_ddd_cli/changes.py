@@ -137,8 +137,12 @@ class BulkChange:
         select_all: bool,
         on_no_match: Callable[[], None],
         include_skipped: bool = False,
+        include_retrying: bool = False,
     ) -> int:
-        """Change the dead letters that ids, a filter or ``--all`` select; return the exit code."""
+        """Change the dead letters that ids, a filter or ``--all`` select; return the exit code.
+
+        An id also selects a message that waits for a retry.
+        """
         check_selection(self.verb, message_ids, where, select_all=select_all)
         ignored: dict[str, str] = {}
         skipped_jobs = 0
@@ -151,6 +155,8 @@ class BulkChange:
             ids, skipped_jobs = operations._select_dead_letters(  # noqa: SLF001
                 where, include_skipped=include_skipped
             )
+            if include_retrying:
+                ids += operations._retrying_ids(where)  # noqa: SLF001
         details: dict[str, object] = {"message_ids": ids, "ignored": ignored}
         if include_skipped:
             details["skipped_jobs"] = skipped_jobs
@@ -164,6 +170,8 @@ class BulkChange:
         noun = "dead letter" if len(ids) == 1 else "dead letters"
         if include_skipped:
             noun = "FAILED or SKIPPED " + ("message" if len(ids) == 1 else "messages")
+        if include_retrying or (message_ids and operations._retries_among(ids)):  # noqa: SLF001
+            noun = "message" if len(ids) == 1 else "messages"
         attrs.evolve(self, is_confirmed=self.is_confirmed or bool(message_ids)).run(
             len(ids),
             noun,
@@ -250,7 +258,7 @@ def report_ignored(noun: str, reasons: Mapping[str, str]) -> int:
 def _ignored(
     operations: OutboxOperations, message_ids: Sequence[str], *, include_skipped: bool
 ) -> dict[str, str]:
-    """Return the reason for each id that is not a dead letter."""
+    """Return the reason for each id that is neither a dead letter nor waiting for a retry."""
     reasons = {}
     for message_id in message_ids:
         entry = operations.store.find(message_id)
@@ -261,7 +269,7 @@ def _ignored(
                 reasons[message_id] = "was erased, and cannot be sent again"
             elif not include_skipped:
                 reasons[message_id] = "is SKIPPED: only replay --out-of-order requeues it"
-        elif entry.status is OutboxStatus.PENDING:
+        elif entry.status is OutboxStatus.PENDING and not entry.failures:
             due = entry.due_at.isoformat(timespec="seconds")
             reasons[message_id] = f"is not a dead letter: it is PENDING, and due at {due}"
             if entry.message.aggregate_type == entry.message.event_type:
@@ -271,6 +279,6 @@ def _ignored(
                 "is SENT, not FAILED; if it failed in a durable subscriber, pass --subscriber "
                 "NAME; for a broker's dead letters, see `pragmatic-ddd dead-letters`"
             )
-        elif entry.status is not OutboxStatus.FAILED:
+        elif entry.status is OutboxStatus.PROCESSING:
             reasons[message_id] = f"is {entry.status}, not FAILED"
     return reasons

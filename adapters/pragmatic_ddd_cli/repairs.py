@@ -29,7 +29,7 @@ def replay(
     since: options.Since = None,
     until: options.Until = None,
     retrying: Annotated[
-        bool, typer.Option("--retrying", help="With --subscriber, also make retries due now.")
+        bool, typer.Option("--retrying", help="Also make the waiting retries due now.")
     ] = False,
     out_of_order: Annotated[
         bool,
@@ -58,16 +58,16 @@ def replay(
     with 1. The JSON result adds `message_ids`, the selected messages, and `ignored`, which maps
     each such id to the reason.
 
-    With --subscriber, the JSON result adds `group`, and `replay` also takes the id of a `RETRYING`
-    event that no process has claimed. It makes the event due now, and does not reset its attempts.
-    To include such events in a filter or in --all, add --retrying. Replayed events wait while the
-    subscriber is paused.
+    It also takes the id of a message that waits for a retry, unless a process has claimed it. That
+    makes the message due now, and does not reset its attempts. To include such messages in a filter
+    or in --all, add --retrying.
+
+    With --subscriber, the JSON result adds `group`. Replayed events wait while the subscriber is
+    paused.
     """
     if out_of_order and subscriber is not None:
         problem = "--out-of-order applies only to the outbox: a subscriber's skip is permanent"
         raise CommandError(problem, USAGE_ERROR)
-    if retrying and subscriber is None:
-        raise CommandError("--retrying needs --subscriber NAME", USAGE_ERROR)
     change = BulkChange("replay", "replayed", dry_run=dry_run, is_confirmed=yes, as_json=as_json)
     with opened(app, database, table) as target:
         operations, keys = target.operations, (event_type, aggregate_type, aggregate_id, error)
@@ -91,12 +91,18 @@ def replay(
             )
         return change.on_dead_letters(
             operations,
-            lambda ids, done: operations.replay(ids, out_of_order=out_of_order, on_progress=done),
+            lambda ids, done: operations.replay(
+                ids,
+                out_of_order=out_of_order,
+                retrying=retrying or bool(message_ids),
+                on_progress=done,
+            ),
             message_ids=message_ids,
             where=where,
             select_all=select_all,
             on_no_match=on_no_match,
             include_skipped=out_of_order,
+            include_retrying=retrying,
         )
 
 
@@ -125,6 +131,7 @@ def skip(
 
     It takes message ids, filters or --all, and reports its result as `replay` does. It stores the
     reason and the operator in each row. Skipping an event leaves a gap for a watermark inbox.
+    An id also selects a message that waits for a retry, unless a relay is sending it.
 
     With --subscriber, a skip is permanent. Subscribers that depend on this one then handle the
     event.
@@ -186,7 +193,9 @@ def skip(
             )
         return change.on_dead_letters(
             operations,
-            lambda ids, done: operations.skip(ids, by=actor, reason=reason, on_progress=done),
+            lambda ids, done: operations.skip(
+                ids, by=actor, reason=reason, retrying=bool(message_ids), on_progress=done
+            ),
             message_ids=message_ids,
             where=where,
             select_all=select_all,
