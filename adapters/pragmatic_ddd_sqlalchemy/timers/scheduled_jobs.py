@@ -4,7 +4,6 @@ A job's key identifies its timer. But copies of a job without a key share the ge
 tenants with separate schemas may use the same ids as keys.
 """
 
-import contextlib
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Protocol
@@ -12,18 +11,19 @@ from typing import Protocol
 import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd._misuse import MisuseLog
-from pragmatic_ddd.application.logs.log_fields import message_fields
 from pragmatic_ddd.domain.events import generate_job_key, is_default_job_key
+from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd.ports.timers import TimerChange
+from pragmatic_ddd_sqlalchemy.durable.rows import TimerRow
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
 from pragmatic_ddd_sqlalchemy.primitives.sql import Values
 
-_misuse = MisuseLog(__name__)
+TenantSchemas = Mapping[str, str]  # the selected schema, by the name that tables declare
 
 # A stored format: see ADR 0040.
 JOB_TIMER = "job"  # a job replaces or cancels the timer with this name
+_DEFAULT_SCHEMA = ""  # in TenantSchemas, for the tables that declare none
 
 _KEYS_PER_QUERY = 500
 
@@ -35,22 +35,18 @@ class _ITimerRows(Protocol):
 
     def key_of(self, owner: tuple[str, str]) -> str: ...
 
+    def lock(self, connection: sa.Connection, owner_key: str, name: str) -> TimerRow | None: ...
+
     def put(
         self, connection: sa.Connection, rows: Sequence[Values], *, replace: bool = True
     ) -> None: ...
 
 
 class ScheduledJobs:
-    """The rules for the timers of jobs.
-
-    Attributes:
-        propagate: The headers that tell tenants apart.
-    """
+    """The rules for the timers of jobs."""
 
     def __init__(self, timers: _ITimerRows) -> None:
-        self.propagate: Sequence[str] = ()
         self._timers = timers
-        self._misuse = _misuse.scoped()
 
     def add_without_replacing(self, connection: sa.Connection, rows: Sequence[Values]) -> None:
         """Insert jobs without a key. One whose generated key is taken gets a new one.
@@ -61,7 +57,7 @@ class ScheduledJobs:
             return
         timers = self._timers
         timers.put(connection, rows, replace=False)
-        stored_ids = self._read(connection, "message_id", [row["owner_key"] for row in rows])
+        stored_ids = self._stored_ids(connection, [row["owner_key"] for row in rows])
         repeated = []
         for row in rows:
             if stored_ids.get(row["owner_key"]) != row["message_id"]:
@@ -70,49 +66,68 @@ class ScheduledJobs:
                 repeated.append({**row, "aggregate_id": key, "owner_key": owner_key})
         timers.put(connection, repeated)
 
-    def check_tenants(self, connection: sa.Connection, changes: Sequence[TimerChange]) -> None:
-        """Warn once for each class of job that replaces the job of another tenant."""
-        if not (self.propagate and connection.get_execution_options().get("schema_translate_map")):
-            return
-        jobs = [
-            (self._timers.key_of(change.owner), job)
-            for change in changes
-            if (job := _job_in(change)) is not None
-            and not is_default_job_key(job.aggregate_id)
-            and not self._misuse.has_logged("job-key-without-tenant", job.event_type)
-        ]
-        stored = self._read(connection, "headers", [owner_key for owner_key, _ in jobs])
-        waiting = {owner_key: _parsed_headers(text) for owner_key, text in stored.items()}
-        for owner_key, job in jobs:
-            self._compare(job, waiting.get(owner_key, {}))
-            waiting[owner_key] = job.headers
+    def check_tenant(
+        self, connection: sa.Connection, timers: Sequence[Values], tenant: TenantSchemas
+    ) -> None:
+        """Lock these timers, and raise ``UnitOfWorkError`` if one is another tenant's job."""
+        for timer in timers:
+            if timer["name"] != JOB_TIMER:
+                continue
+            stored = self._timers.lock(connection, str(timer["owner_key"]), JOB_TIMER)
+            if stored is None or stored["tenant_schemas"] is None:
+                continue
+            for name, schema in json.loads(stored["tenant_schemas"]).items():
+                if tenant.get(name, schema) != schema:
+                    raise UnitOfWorkError(
+                        f"a session of schema {tenant[name]!r} would replace or cancel job "
+                        f"{stored['event_type']} with the key {stored['aggregate_id']!r}, which a "
+                        f"session of schema {schema!r} has scheduled. All tenants share the keys "
+                        'of jobs: include the tenant, as in aggregate_id=f"{tenant}/{id}". If you '
+                        "mean that job, use a session that selects its schema or none"
+                    )
 
-    def _compare(self, job: OutboxMessage, replaced: Mapping[str, str]) -> None:
-        for header in self.propagate:
-            values = {job.headers.get(header), replaced.get(header)} - {None}
-            if len(values) > 1:
-                self._misuse.once("job-key-without-tenant", job.event_type).warn(
-                    "job %s with the key %r replaces a waiting job that has another value in the "
-                    "header %r. All tenants share the keys of jobs: include the tenant in the key, "
-                    'as in aggregate_id=f"{tenant}/{id}"',
-                    job.event_type,
-                    job.aggregate_id,
-                    header,
-                    extra=message_fields(job),
-                )
-
-    def _read(
-        self, connection: sa.Connection, column: str, owner_keys: Sequence[object]
-    ) -> dict[object, str | None]:
-        """Return a column of the waiting jobs, by ``owner_key``."""
+    def _stored_ids(
+        self, connection: sa.Connection, owner_keys: Sequence[object]
+    ) -> dict[object, str]:
+        """Return the ids of the waiting jobs, by ``owner_key``."""
         columns = self._timers.tables.timers.c
-        query = sa.select(columns.owner_key, columns[column]).where(columns.name == JOB_TIMER)
-        found: dict[object, str | None] = {}
+        query = sa.select(columns.owner_key, columns.message_id).where(columns.name == JOB_TIMER)
+        found: dict[object, str] = {}
         for start in range(0, len(owner_keys), _KEYS_PER_QUERY):
             batch = owner_keys[start : start + _KEYS_PER_QUERY]
             rows = connection.execute(query.where(columns.owner_key.in_(batch)))
-            found.update((owner_key, value) for owner_key, value in rows)
+            found.update((owner_key, message_id) for owner_key, message_id in rows)
         return found
+
+
+def tenant_of(
+    connection: sa.Connection, engine: sa.Engine, current_schema: str | None
+) -> TenantSchemas:
+    """Return the schemas that a connection selects in place of those of the application's engine.
+
+    Args:
+        connection: The writer's connection.
+        engine: The application's engine, whose own choice can change with a deploy.
+        current_schema: What the server reports, which follows ``search_path`` and ``USE``.
+    """
+    own = engine.get_execution_options().get("schema_translate_map") or {}
+    translated = connection.get_execution_options().get("schema_translate_map") or {}
+    tenant = {
+        name or _DEFAULT_SCHEMA: schema
+        for name, schema in translated.items()
+        if schema and schema != own.get(name, name)
+    }
+    if current_schema not in (None, connection.dialect.default_schema_name):
+        tenant.setdefault(_DEFAULT_SCHEMA, current_schema)
+    return tenant
+
+
+def tenant_column(change: TimerChange, tenant: TenantSchemas) -> str | None:
+    """Return the ``tenant_schemas`` of a new timer. A generated key belongs to no tenant."""
+    job = _job_in(change)
+    if not tenant or job is None or is_default_job_key(job.aggregate_id):
+        return None
+    return json.dumps(tenant)
 
 
 def with_distinct_keys(changes: Sequence[TimerChange]) -> Iterator[TimerChange]:
@@ -154,11 +169,3 @@ def _job_in(change: TimerChange) -> OutboxMessage | None:
     if message is None or change.name != JOB_TIMER or message.event_type != change.owner[0]:
         return None
     return message
-
-
-def _parsed_headers(text: str | None) -> Mapping[str, str]:
-    """Parse stored headers. An unreadable row must not fail the commit that replaces it."""
-    with contextlib.suppress(ValueError):
-        if isinstance(headers := json.loads(text or "{}"), dict):
-            return {name: str(value) for name, value in headers.items()}
-    return {}

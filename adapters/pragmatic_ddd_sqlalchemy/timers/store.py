@@ -10,7 +10,6 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 
 import sqlalchemy as sa
 
-from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd.ports.outbox_message import OutboxMessage, OutboxMode
 from pragmatic_ddd.ports.timers import TimerBacklog, TimerChange, TimerKind
@@ -32,11 +31,12 @@ from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.timers.saga_instances import SagaRows
 from pragmatic_ddd_sqlalchemy.timers.scheduled_jobs import (
     ScheduledJobs,
+    TenantSchemas,
     owners_to_keep,
+    tenant_column,
+    tenant_of,
     with_distinct_keys,
 )
-
-_misuse = MisuseLog(__name__)
 
 OnApplied = Callable[[sa.Connection, Sequence[TimerChange]], None]
 
@@ -51,7 +51,7 @@ class TimerRows:
     Attributes:
         outbox: The name of the outbox table, which separates the services in a database.
         timeouts: For each saga of the application, the names of the events that it handles.
-        subscribed: A subscriber for each event name, to warn once if that is used as a timeout.
+        subscribed: For each event that cannot be a timeout, a subscriber that waits for it.
         clock: Maps the database time to the time in use.
         wake: Called after a commit with the time until its first timer is due.
     """
@@ -108,10 +108,8 @@ class TimerRows:
 
     def database_time(self, connection: sa.Connection) -> dt.datetime:
         """Return the time, after checking that the connection uses the table that is polled."""
-        self._location.check_translation(connection)
-        now, schema = self._clock.on(connection).execute(connection).one()
-        self._location.check_default_schema(connection, schema)
-        return self.clock(utc(now))
+        now, _ = self._time_and_schema(connection)
+        return now
 
     def time_column(self, connection: sa.Connection) -> sa.ColumnElement[dt.datetime | str]:
         """Return the database time as a column of a query. Pass its value through ``clock``."""
@@ -133,9 +131,10 @@ class TimerRows:
             transactions_of(connection.dialect).take_write_lock(connection, self.tables.timers)
             effective = [change for by_name in latest.values() for change in by_name.values()]
             with transactions_of(connection.dialect).without_snapshot_conflicts(connection):
-                now = self.database_time(connection)
-                self._jobs.check_tenants(connection, changes)
-                due_in = self._write(connection, effective, now, keep=owners_to_keep(changes))
+                now, schema = self._time_and_schema(connection)
+                tenant = tenant_of(connection, self.store.engine, schema)
+                keep = owners_to_keep(changes)
+                due_in = self._write(connection, effective, now, keep=keep, tenant=tenant)
         self._on_applied(connection, changes)
         return due_in
 
@@ -180,6 +179,12 @@ class TimerRows:
         count, oldest = connection.execute(query).one()
         return TimerBacklog(overdue=count, oldest_overdue_age=now - utc(oldest or now))
 
+    def _time_and_schema(self, connection: sa.Connection) -> tuple[dt.datetime, str | None]:
+        self._location.check_translation(connection)
+        now, schema = self._clock.on(connection).execute(connection).one()
+        self._location.check_default_schema(connection, schema)
+        return self.clock(utc(now)), schema
+
     def _write(
         self,
         connection: sa.Connection,
@@ -187,6 +192,7 @@ class TimerRows:
         now: dt.datetime,
         *,
         keep: Collection[tuple[str, str]],
+        tenant: TenantSchemas,
     ) -> dt.timedelta | None:
         rows: list[Values] = []
         keyless_rows: list[Values] = []
@@ -209,6 +215,7 @@ class TimerRows:
                         "due_at": time_text(connection, due),
                         "fire_at": time_text(connection, due),
                         "created_at": time_text(connection, now),
+                        "tenant_schemas": tenant_column(change, tenant),
                     }
                 )
             elif change.name is not None:
@@ -219,8 +226,14 @@ class TimerRows:
                     self.sagas.complete(connection, owner_key, now)
         recreated = {row["owner_key"] for row in rows}
         self._clear(connection, [key for key in cleared_owners if key in recreated])
+        if any(row["tenant_schemas"] for row in rows):
+            # Inserting before reading also detects another tenant's concurrent transaction.
+            self.put(connection, rows, replace=False)
+            self._jobs.check_tenant(connection, rows, tenant)
         self.put(connection, rows)
         self._jobs.add_without_replacing(connection, keyless_rows)
+        if tenant:
+            self._jobs.check_tenant(connection, cancelled, tenant)
         self.delete(connection, cancelled)
         self._clear(connection, [key for key in cleared_owners if key not in recreated])
         return min(due_times) - now if due_times else None
@@ -250,13 +263,11 @@ class TimerRows:
                 f"saga {saga} schedules {event_type}, but does not handle it, and timeouts are not "
                 "published: add a @handles method, which can collect an event for others"
             )
-        if subscriber := self.subscribed.pop(event_type, None):
-            _misuse.always("timeout-not-published").warn(
-                "subscriber %r will not receive the %s that saga %s schedules, because timeouts "
-                "are not published: collect another event in the saga's method",
-                subscriber,
-                event_type,
-                saga,
+        if subscriber := self.subscribed.get(event_type):
+            raise UnitOfWorkError(
+                f"saga {saga} schedules {event_type}, but subscriber {subscriber!r} would not "
+                "receive it, because timeouts are not published: schedule an event that only the "
+                "saga handles, and collect another for the subscriber in the timeout's method"
             )
 
 
