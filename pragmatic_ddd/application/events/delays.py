@@ -5,6 +5,7 @@ from collections.abc import Iterable, Mapping, Sequence
 import attrs
 
 from pragmatic_ddd._misuse import MisuseLog
+from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports.subscribers import Delivery, Subscriber
 
 _misuse = MisuseLog(__name__)
@@ -35,11 +36,20 @@ class DelayLimitation:
 
     def warn(self, subscribers: Mapping[str, Sequence[Subscriber]]) -> None:
         """Log a warning for each delayed subscriber among those of all event types."""
-        codes = [
-            subscriber.code
-            for of_event in subscribers.values()
-            for subscriber in of_event
-            if subscriber.delivery is Delivery.DELAYED
-        ]
-        for problem in self.problems(codes):
+        for problem in self.problems(_delayed_codes(subscribers)):
             _misuse.always("unreliable-delay").warn("%s: %s", problem, self.fix)
+
+    def reject(self, subscribers: Mapping[str, Sequence[Subscriber]]) -> None:
+        """Raise ``ConfigurationError`` if one of these subscribers is delayed."""
+        if problems := self.problems(_delayed_codes(subscribers)):
+            fix = f"{self.fix}, or register it without a delay"
+            raise ConfigurationError([f"{problem}: {fix}" for problem in problems])
+
+
+def _delayed_codes(subscribers: Mapping[str, Sequence[Subscriber]]) -> list[str]:
+    return [
+        subscriber.code
+        for of_event in subscribers.values()
+        for subscriber in of_event
+        if subscriber.delivery is Delivery.DELAYED
+    ]
