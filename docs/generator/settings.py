@@ -11,7 +11,7 @@ import attrs
 from docs.generator import docstrings
 from docs.generator.markdown import code_list, table
 from pragmatic_ddd.application.configuration import MappingConfigurationSource
-from pragmatic_ddd.application.configuration.setting_types import without_none
+from pragmatic_ddd.application.configuration.setting_types import DURATION_OR_OFF, without_none
 from pragmatic_ddd_app.wiring.arguments import settings_source
 
 _Field: TypeAlias = "attrs.Attribute[Any]"  # the fields have various types
@@ -60,9 +60,10 @@ def _allowed(field: _Field) -> str:
     kind = without_none(field.type)
     if kind in (int, float):
         return _range(field, step=1, valid_steps=int(1 if field.default is None else field.default))
-    if kind is dt.timedelta:
+    if kind in (dt.timedelta, DURATION_OR_OFF):
         step = dt.timedelta.resolution
-        return _range(field, step=step, valid_steps=(field.default or _UNITS["s"]) // step)
+        durations = _range(field, step=step, valid_steps=(field.default or _UNITS["s"]) // step)
+        return durations if kind is dt.timedelta else f"{durations}, or `off`"
     if isinstance(kind, type) and issubclass(kind, enum.Enum):
         return code_list(member.value for member in kind)
     if kind is bool:

@@ -11,6 +11,7 @@ from sqlalchemy.util import await_only, greenlet_spawn
 
 from pragmatic_ddd.application.background.threads import ReusedThreads, Task
 from pragmatic_ddd.application.durable.calls import current_call
+from pragmatic_ddd_sqlalchemy.primitives.event_loops import can_await
 
 T = TypeVar("T")
 
@@ -39,6 +40,8 @@ class TaskWorkers:
         self._loop().call_soon_threadsafe(create)
 
     def blocking(self, function: Callable[[], T]) -> T:
+        if not can_await():  # a thread is finishing the attempt of an abandoned call
+            return function()
         future: concurrent.futures.Future[T] = concurrent.futures.Future()
         context = contextvars.copy_context()
 

@@ -206,6 +206,11 @@ def claimed_delivery(row: ClaimRow) -> ClaimedDelivery:
     )
 
 
+def is_kept(queue: QueueRow) -> bool:
+    """Return whether a queue is claimed only because a handler outlasts its timeout."""
+    return bool(queue["claim_token"]) and not queue["claimed"]
+
+
 def claimed_positions(queue: QueueRow) -> list[QueuePosition]:
     """Return the positions that a queue's claim covers."""
     return [

@@ -45,6 +45,8 @@ ConfigT = TypeVar("ConfigT", bound=attrs.AttrsInstance)
 _Field = tuple["attrs.Attribute[Any]", object]
 
 _UNSET = object()
+# In the metadata of a built-in field: an empty value leaves it unset, although it has a default.
+MAY_BE_EMPTY = "may_be_empty"
 
 # Every unknown name under a built-in prefix is reported, except that the broker prefixes are shared
 # with other software in the environment (KAFKA_HEAP_OPTS). There, and under an application's own
@@ -160,7 +162,7 @@ class _Binder:
             return _UNSET
         if isinstance(setting, str) and _is_built_in(owner):
             setting = setting.rstrip("\r\n")  # as left by echo, or by a file that holds a secret
-            if default is None and not setting:
+            if not setting and (default is None or MAY_BE_EMPTY in field.metadata):
                 return _UNSET
         return self._parsed(key, field, parse, setting, default)
 

@@ -14,11 +14,12 @@ from collections.abc import Callable, Mapping
 from decimal import Decimal, InvalidOperation
 from functools import partial
 from pathlib import Path
-from typing import Union, get_args, get_origin
+from typing import Literal, Union, get_args, get_origin
 
 from pragmatic_ddd._plain_text import short_repr
 
 Parser = Callable[[object], object]
+DURATION_OR_OFF: object = dt.timedelta | Literal[False]
 
 _BOOLEANS = {
     **dict.fromkeys(("true", "yes", "on", "1"), True),
@@ -158,6 +159,15 @@ def _timedelta(value: object) -> dt.timedelta:
     return value if isinstance(value, dt.timedelta) else duration(str(value))
 
 
+def _timedelta_or_off(value: object) -> dt.timedelta | Literal[False]:
+    if str(value).strip().lower() in ("off", "false"):
+        return False
+    try:
+        return _timedelta(value)
+    except ValueError as error:
+        raise ValueError(f"{error}, or off") from None
+
+
 def _float(value: object) -> float:
     try:
         number = float(str(value))
@@ -240,6 +250,7 @@ _PARSERS: Mapping[object, Parser] = {
     Decimal: _decimal,
     bool: _boolean,
     dt.timedelta: _timedelta,
+    DURATION_OR_OFF: _timedelta_or_off,
     dt.datetime: _datetime,
     dt.date: _typed(dt.date, "expected a date such as 2026-01-31", dt.date.fromisoformat),
     Path: _path,

@@ -6,6 +6,7 @@ import threading
 import time
 
 _TICK_SECONDS = 0.25
+_MIN_TICK_SECONDS = 0.01  # the deadline can pass while the clock is stopped
 # If a tick is this late, no thread could run: one held the GIL, or the process was suspended.
 _STALL_SECONDS = 1.0
 
@@ -36,6 +37,11 @@ class CallClock:
             self._skip_stall()
             return self._deadline - (self._paused_at or time.monotonic())
 
+    def has_expired(self) -> bool:
+        """Return whether the timeout has passed."""
+        # Pauses and stalls only extend the deadline, so before it this needs no lock.
+        return time.monotonic() >= self._deadline and self.remaining_seconds() <= 0
+
     def share_of_timeout(self) -> float:
         """Return how much of its timeout the call has used, where 1 is all. Without one, 0."""
         if math.isinf(self.timeout_seconds):
@@ -50,7 +56,7 @@ class CallClock:
                 self._ticked_at = time.monotonic()
             finally:
                 self._lock.release()
-        return _TICK_SECONDS
+        return min(_TICK_SECONDS, max(self._deadline - time.monotonic(), _MIN_TICK_SECONDS))
 
     def stop(self, since: float | None = None) -> None:
         """Keep the timeout from advancing until ``start``. Such pauses may overlap.

@@ -47,6 +47,7 @@ class Failed:
         is_own_failure: False if an outage, a shutdown or a cancellation has ended the call. A
             timeout is its own failure, unless the shutdown has stopped waiting.
         handler_package: The top-level package of the user's function, if that was called.
+        is_still_running: Whether the handler was abandoned after a timeout.
     """
 
     error: Exception
@@ -54,6 +55,7 @@ class Failed:
     early_commit: EarlyCommit
     is_own_failure: bool
     handler_package: str
+    is_still_running: bool = False
 
 
 CallResult: TypeAlias = Committed | Returned | Throttled | Skipped | Failed

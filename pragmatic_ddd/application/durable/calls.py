@@ -108,8 +108,7 @@ class HandlerCall:
         """Raise if the call is interrupted, or has timed out unnoticed on a blocked event loop."""
         if self.interruption is not None:
             raise ClaimLostError(f"this call can no longer use its session: {self.interruption}")
-        can_time_out = self.clock.timeout is not None and not self.has_ended
-        if can_time_out and self.clock.remaining_seconds() <= 0:
+        if not self.has_ended and self.clock.has_expired():
             raise self.timeout_error()
 
     def enter_handler(self) -> None:

@@ -50,6 +50,7 @@ class Isolation:
         self._exclusive_until = 0.0
         self._supervisor = supervisor
         self._turn = threading.Lock()
+        self._has_turn: dict[ClaimedDelivery, bool] = {}  # only one thread can pop an entry
 
     @property
     def is_exclusive(self) -> bool:
@@ -63,6 +64,7 @@ class Isolation:
         if not subscriber.workers.blocking(acquire):
             yield False
             return
+        self._has_turn[delivery] = True
         try:
             is_last = delivery.crashes == MAX_ISOLATED_CRASHES
             _logger.warning(
@@ -79,6 +81,11 @@ class Isolation:
                 self._wait_for_other_calls(subscriber)
             yield True
         finally:
+            self.end_turn(delivery)
+
+    def end_turn(self, delivery: ClaimedDelivery) -> None:
+        """End a delivery's turn, if it has one. An abandoned worker may never leave ``turn``."""
+        if self._has_turn.pop(delivery, False):
             self._exclusive_until = 0.0
             self._turn.release()
 

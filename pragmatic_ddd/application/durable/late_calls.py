@@ -59,7 +59,7 @@ class LateCalls:
     def start(self) -> None:
         """Report the running calls, and keep their leases until they end."""
         items = [item for buffer in self._buffers for item in buffer.running()]
-        if not items:
+        if not (items or self._leases.kept):
             return
         for item in items:
             _logger.error(
@@ -69,7 +69,7 @@ class LateCalls:
                 escape_controls(item.delivery.message.message_id),
                 extra=delivery_fields(item.delivery, item.queue.subscriber),
             )
-        if (error := self._leases.shutdown_error) is not None:
+        if items and (error := self._leases.shutdown_error) is not None:
             _logger.log(
                 failure_level(error),
                 "cannot record the shutdown, so it counts as a crash: %s",
@@ -109,14 +109,19 @@ class LateCalls:
             self._ended += buffer.collect()
             if can_end or not buffer.running():
                 running += buffer.held()
-        return running + self._ended
+        supervisor = self._processor.supervisor
+        calls = [
+            call for call in supervisor.calls() if not (call.uses_loop and self._loop.is_closed)
+        ]
+        self._ended += self._leases.collect_kept(supervisor.queues_of(calls))
+        return running + self._ended + self._leases.kept
 
     def _round(self, held: Sequence[ClaimedQueue]) -> None:
         self._leases.renew(held)
         self._processor.supervisor.end_revoked()
         waiting = [queue for queue in self._ended if self._may_have_threads(queue)]
         if finished := [queue for queue in self._ended if queue not in waiting]:
-            self._ended = [*waiting, *self._processor.store.release(finished)]
+            self._ended = [*waiting, *self._leases.release(finished)]
         time.sleep(_TICK_SECONDS)
 
     def _may_have_threads(self, queue: ClaimedQueue) -> bool:

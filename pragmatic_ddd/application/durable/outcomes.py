@@ -45,6 +45,7 @@ class StepOutcome:
         to_split: A failed batch, whose halves are attempted next.
         pause: The next probe, if the subscriber is to be paused.
         is_throttled: Whether the rate limit allows no more calls during this claim.
+        still_running: Those whose abandoned handler keeps their queues claimed.
         previous_interrupted_ends: Undoes ``count_as_interrupted``, if the call was not interrupted.
     """
 
@@ -55,6 +56,7 @@ class StepOutcome:
     to_split: Sequence[Item] = ()
     pause: DeliveryResult | None = None
     is_throttled: bool = False
+    still_running: Sequence[Item] = ()
     previous_interrupted_ends: Mapping[ClaimedQueue, int] = attrs.field(factory=dict)
 
     def apply_to_queues(self) -> None:
@@ -67,6 +69,8 @@ class StepOutcome:
             item.queue.unmarked += 1
         for failure in self.failures:
             failure.item.queue.result = failure.result
+        for item in self.still_running:
+            item.queue.keeps_claim = True
         for item in self.lost:
             item.queue.deadline = 0.0  # no handler starts, and the lease is not renewed
 

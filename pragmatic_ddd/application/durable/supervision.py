@@ -1,4 +1,9 @@
-"""Runs handler calls, and ends those that time out or that an operator skips."""
+"""Runs handler calls, and ends those that time out or that an operator skips.
+
+A call runs in its worker, so one that returns in time needs no other thread. The watchdog notices
+a timeout, and the scheduler a skip. Either starts a thread that interrupts the call. If the call
+does not end then, that thread abandons it, and finishes the attempt in place of the worker.
+"""
 
 import concurrent.futures
 import contextlib
@@ -13,8 +18,6 @@ from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd._plain_text import escape_controls
 from pragmatic_ddd.application.background.threads import start_thread
 from pragmatic_ddd.application.durable.calls import Callback, HandlerCall, current_call
-from pragmatic_ddd.application.durable.subscribers import DurableSubscriber, IWorkers
-from pragmatic_ddd.application.events.handler_errors import release_frames
 from pragmatic_ddd.application.logs.log_fields import delivery_fields
 from pragmatic_ddd.application.outbox.sending.timeouts import watchdog
 from pragmatic_ddd.errors import ClaimLostError
@@ -24,8 +27,6 @@ _logger = get_logger(__name__)
 
 T = TypeVar("T")
 
-_MIN_WAIT_SECONDS = 0.01  # the remaining time does not shrink while the clock is stopped
-_MAX_WAIT_SECONDS = 60.0
 _EXECUTOR_SECONDS = 60.0
 
 _current_supervisor: "contextvars.ContextVar[CallSupervisor | None]" = contextvars.ContextVar(
@@ -79,60 +80,34 @@ class CallSupervisor:
         running = self._running.copy()
         return {queue for call in calls if call in running for queue in running[call].queues}
 
-    def run_in_worker(
+    def run(
         self,
         call: HandlerCall,
         function: Callable[[], T],
         queues: Collection[ClaimedQueue],
-        replace_worker: Callback,
+        on_abandoned: Callback,
     ) -> T:
-        """Run a call without a timeout, which needs no second thread."""
+        """Run a call in this worker.
+
+        Raises:
+            WorkerReplaced: The call was abandoned, and another thread calls ``on_abandoned``.
+        """
+        running = _Running(queues, on_abandoned)
         try:
-            return self._run_in_new_context(call, function, _Running(queues, replace_worker))
+            if call.clock.timeout is None:
+                return self._run_in_new_context(call, function, running)
+            # The first check comes with the watchdog's next round.
+            with watchdog().watching(0.0, functools.partial(_check_timeout, call, running)):
+                return self._run_in_new_context(call, function, running)
         finally:
             if call.is_abandoned:
                 raise WorkerReplaced
-
-    def run_in_separate_worker(
-        self,
-        call: HandlerCall,
-        function: Callable[[], T],
-        queues: Collection[ClaimedQueue],
-        subscriber: DurableSubscriber,
-    ) -> T:
-        """Run a call in another thread or task, and raise its ``interruption`` if it gets one."""
-        workers = subscriber.workers
-        outcome: concurrent.futures.Future[T] = concurrent.futures.Future()
-
-        def record_outcome() -> None:
-            try:
-                outcome.set_result(function())
-            except BaseException as error:  # noqa: BLE001  # raised in the worker
-                outcome.set_exception(error)
-                if call.interruption is not None:  # the worker raises that instead
-                    release_frames(error)
-
-        def run() -> None:
-            call.clock.start()
-            self._run_in_new_context(call, record_outcome, _Running(queues, lambda: None))
-
-        # Another handler may block the loop first, and ``LoopWatch`` sees only started calls.
-        call.clock.stop()
-        try:
-            workers.start(f"handler {subscriber.name}", run)
-        except RuntimeError as error:  # not the event's fault, so it must use no attempt
-            raise ClaimLostError(f"the handler could not be started: {error}") from error
-        with watchdog().watching(call.clock.tick(), call.clock.tick):
-            _wait_until_settled(call, workers)
-        if call.interruption is not None:
-            raise call.interruption
-        return outcome.result()
 
     def end_revoked(self) -> None:
         """End the calls whose events an operator is skipping. Never blocks."""
         for call, running in self._running.copy().items():
             if call.interruption is None and any(queue.is_revoked for queue in running.queues):
-                end = functools.partial(_end, call, running)
+                end = functools.partial(_end_skipped, call, running)
                 with contextlib.suppress(RuntimeError):  # the next round tries again
                     start_thread("durable-skip", end)
 
@@ -157,30 +132,37 @@ class CallSupervisor:
         return self._executor_probe is not None and not self._executor_probe.is_set()
 
 
-def _wait_until_settled(call: HandlerCall, workers: IWorkers) -> None:
-    while not call.settled.done():
-        if (seconds := call.clock.remaining_seconds()) > 0:
-            workers.wait(call.settled, min(max(seconds, _MIN_WAIT_SECONDS), _MAX_WAIT_SECONDS))
-        else:
-            workers.wait(call.settled, call.interrupt(call.timeout_error()))
-            try:  # not `workers.blocking`, whose threads hung conditions may be using
-                start_thread("durable-abandon", call.abandon)
-            except RuntimeError:
-                call.abandon()
-            workers.wait(call.settled, _MAX_WAIT_SECONDS)
+def _check_timeout(call: HandlerCall, running: _Running) -> float | None:
+    """Return the seconds until the next check, or ``None`` once the call is being ended."""
+    if call.interruption is not None:
+        return None
+    next_tick = call.clock.tick()
+    if not call.clock.has_expired():
+        return next_tick
+    try:
+        start_thread("durable-timeout", lambda: _end(call, running, call.timeout_error()))
+    except RuntimeError:  # no thread can be started
+        return next_tick
+    return None
 
 
-def _end(call: HandlerCall, running: _Running) -> None:
+def _end(call: HandlerCall, running: _Running, reason: Exception) -> bool:
+    """Interrupt a call, and return whether it had to be abandoned."""
+    seconds = call.interrupt(reason)
+    concurrent.futures.wait([call.settled], seconds)
+    if is_abandoned := call.abandon():
+        running.on_abandoned()
+    return is_abandoned
+
+
+def _end_skipped(call: HandlerCall, running: _Running) -> None:
     skipped = [
         delivery
         for queue in running.queues
         if queue.is_revoked
         for delivery in queue.deliveries[queue.finished :][:1]
     ]
-    seconds = call.interrupt(ClaimLostError("an operator has skipped its event"))
-    concurrent.futures.wait([call.settled], seconds)
-    if call.abandon():
-        running.on_abandoned()
+    if _end(call, running, ClaimLostError("an operator has skipped its event")):
         _logger.warning(
             "event %s was skipped, but subscriber %r is still running, and cannot be stopped. Its "
             "session can no longer commit, but its other effects continue until it returns",

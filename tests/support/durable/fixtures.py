@@ -122,7 +122,7 @@ def warm_store(new_store, engine):
 @pytest.fixture
 def time_out(monkeypatch):
     """Make the caller time out soon. Other calls have an hour, in case the machine is slow."""
-    monkeypatch.setattr("pragmatic_ddd.application.durable.supervision._MAX_WAIT_SECONDS", 0.02)
+    monkeypatch.setattr("pragmatic_ddd.application.durable.call_clock._TICK_SECONDS", 0.02)
     monkeypatch.setattr("pragmatic_ddd.application.durable.calls._CANCEL_SECONDS", 0.2)
 
     def shorten(call=None):
