@@ -1,7 +1,7 @@
 """An event manager that stores events for durable subscribers, without a broker."""
 
 import datetime as dt
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import attrs
 
@@ -30,6 +30,7 @@ class DurableEventManager(EventManagerBase):
 
     Attributes:
         passes_claims: Whether the delivery store may mark outbox rows as sent; see ``OutboxClaim``.
+        check_direct: May reject the name and the addressed subscriber of an event in ``publish``.
     """
 
     intake: IIntake
@@ -37,6 +38,7 @@ class DurableEventManager(EventManagerBase):
     metrics: IEventMetrics
     longest_call: dt.timedelta
     passes_claims: bool = False
+    check_direct: Callable[[str, str | None], None] = lambda _name, _subscriber: None
     side_by_side: int = attrs.field(default=1, init=False)
     publishes_runs: bool = attrs.field(default=True, init=False)
     _registry: SubscriberRegistry = attrs.field(factory=SubscriberRegistry, init=False)
@@ -49,6 +51,7 @@ class DurableEventManager(EventManagerBase):
     ) -> Receipt:
         if subscriber is not None:
             self._registry.one(event.event_type, subscriber)
+        self.check_direct(event.event_type, subscriber)
         message = direct_message(event, self.serializer)
         addressee = Addressee(subscriber=subscriber, only_this=only_this)
         self._store([ReceivedEvent(message=message, addressee=addressee)])

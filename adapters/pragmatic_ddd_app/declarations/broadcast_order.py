@@ -3,11 +3,11 @@
 from collections.abc import Iterator, Sequence
 
 from pragmatic_ddd.application.broadcast import BroadcastSubscriber
-from pragmatic_ddd.application.diagnosis import Problem, warning
+from pragmatic_ddd.application.diagnosis import Problem
 from pragmatic_ddd_app.declarations.subscription import Subscription, subscribed_names
 
 
-def broadcast_warnings(durable: Sequence[Subscription]) -> Iterator[Problem]:
+def broadcast_problems(durable: Sequence[Subscription]) -> Iterator[Problem]:
     """Check the durable subscribers whose handlers are a ``BroadcastSubscriber``."""
     senders: dict[tuple[str, str], list[Subscription]] = {}
     for subscription in durable:
@@ -22,12 +22,13 @@ def broadcast_warnings(durable: Sequence[Subscription]) -> Iterator[Problem]:
 def order_problem(
     topic: str, aggregate_type: str, senders: Sequence[Subscription]
 ) -> Problem | None:
-    """Return a warning if an aggregate's events reach a topic through different queues."""
+    """Return a problem if an aggregate's events reach a topic through different queues."""
     events: dict[str, set[str]] = {}
     for sender in senders:
-        events.setdefault(sender.name, set()).update(subscribed_names([sender]))
+        if sender.options.ordered:
+            events.setdefault(sender.name, set()).update(subscribed_names([sender]))
     # Names that send the same events, as for two versions of a contract, each keep the order.
-    if len(set(map(frozenset, events.values()))) == 1:
+    if len(set(map(frozenset, events.values()))) <= 1:
         return None
     problem = (
         f"subscribers {' and '.join(map(repr, sorted(events)))} broadcast {aggregate_type} to "
@@ -36,6 +37,6 @@ def order_problem(
     )
     fix = (
         "declare them under one name; if they are deployed, also run `pragmatic-ddd subscribers "
-        "rename OLD NEW --merge`"
+        "rename OLD NEW --merge`. If no receiver needs their order, pass ordered=False"
     )
-    return warning(problem, fix)
+    return Problem(problem, fix)

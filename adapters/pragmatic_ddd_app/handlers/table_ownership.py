@@ -1,4 +1,4 @@
-"""Warns of rows that a rebuild would delete without recreating them, or would fail to delete.
+"""Rejects the rows that a rebuild would delete without recreating them, or would fail to delete.
 
 It sees only the statements that SQLAlchemy builds on the application's engine, inside a handler, so
 it misses textual SQL.
@@ -12,6 +12,8 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 
 from pragmatic_ddd._misuse import MisuseLog
+from pragmatic_ddd.application.diagnosis import Problem
+from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_app.declarations.subscription import Subscription
 from pragmatic_ddd_app.handlers.delivery_transaction import Deliveries, Events
 from pragmatic_ddd_app.wiring.outbox import Wiring
@@ -22,15 +24,29 @@ from pragmatic_ddd_sqlalchemy.session.structure.children import registry_mappers
 
 _misuse = MisuseLog(__name__)
 
-SHARED_TABLE_FIX = (
+_SHARED_TABLE_FIX = (
     "give the read model a table of its own; list the other classes too only if it has written all "
     "their rows"
+)
+_OTHER_SCHEMA_FIX = (
+    "use one table with a column for the tenant, or declare it with @app.subscriber under the same "
+    "name"
 )
 _SELECTS_SCHEMA = re.compile(
     r"\s*(SET\s+(LOCAL\s+|SESSION\s+)?(search_path|SCHEMA)\b|USE\s"
     r"|SELECT\s+set_config\(\s*'search_path')",
     re.IGNORECASE,
 )
+
+
+def shared_table_problems(declared: Sequence[Subscription]) -> list[Problem]:
+    """Return each table that a read model shares with another class, with its fix."""
+    names = {handler.name for handler in declared if handler.tables}
+    return [
+        Problem(problem, _SHARED_TABLE_FIX)
+        for name in sorted(names)
+        for problem in shared_tables(name, declared)
+    ]
 
 
 def shared_tables(name: str, declared: Sequence[Subscription]) -> list[str]:
@@ -69,7 +85,7 @@ class TableOwnership:
         self._owners = {
             TableName.of(table, options): model.name for model in models for table in model.tables
         }
-        self._checked: set[tuple[str, TableName]] = set()
+        self._allowed: set[tuple[str, TableName]] = set()
         self._misuse = _misuse.scoped()
 
     def watch(
@@ -80,8 +96,6 @@ class TableOwnership:
         deliveries: Deliveries,
     ) -> None:
         """Call a subscriber's handler; see ``DurableHandler.call``."""
-        if subscriber in self._owners.values():
-            self._check_origins(subscriber, deliveries)
         token = _running.set((self, subscriber))
         try:
             call(events, deliveries)
@@ -89,56 +103,38 @@ class TableOwnership:
             _running.reset(token)
 
     def check_write(self, subscriber: str, changed: TableName, connection: sa.Connection) -> None:
-        """Warn if a subscriber changes a read model's table, or a read model changes a namesake."""
-        if (subscriber, changed) in self._checked:  # resolving a schema can cost a statement
+        """Reject a subscriber's change of a read model's table, or a read model's of a namesake."""
+        if (subscriber, changed) in self._allowed:  # resolving a schema can cost a statement
             return
         namesakes = {
             table: name for table, name in self._owners.items() if table.name == changed.name
         }
         owners = {name for table, name in namesakes.items() if changed.matches(table, connection)}
-        self._checked.add((subscriber, changed))
-        if subscriber in owners:
-            return
-        if subscriber in namesakes.values():
-            self._report_other_schema(subscriber, f"writes to {changed}")
-            return
-        for owner in owners:
-            self._misuse.once("read-model-table-written", subscriber, owner).warn(
-                "subscriber %r writes to table %s of read model %r, so a rebuild would lose "
-                "those changes permanently: give the subscriber a table of its own, or handle "
-                "its events in the read model",
-                subscriber,
-                changed,
-                owner,
+        if owners and subscriber not in owners:
+            raise SubscriptionError(
+                f"subscriber {subscriber!r} writes to table {changed} of read model "
+                f"{min(owners)!r}, so a rebuild would lose that change permanently: give the "
+                "subscriber a table of its own, or handle its events in the read model"
             )
+        if not owners and subscriber in namesakes.values():
+            raise SubscriptionError(
+                f"read model {subscriber!r} writes to {changed}, but a rebuild empties its tables "
+                f"only in their declared schema, and would apply events twice: {_OTHER_SCHEMA_FIX}"
+            )
+        self._allowed.add((subscriber, changed))
 
     def check_sql(self, subscriber: str, sql: str) -> None:
-        """Warn if a read model selects the schema of its tables itself."""
+        """Warn if a read model selects a schema, which may well be the one that a rebuild uses."""
         own_tables = [table for table, name in self._owners.items() if name == subscriber]
         if any(table.schema is None for table in own_tables):
-            self._report_other_schema(subscriber, f"selects a schema with {sql[:200]!r}")
-
-    def _check_origins(self, read_model: str, deliveries: Deliveries) -> None:
-        for delivery in deliveries:
-            message = delivery.message
-            # Only the outbox gives a message an aggregate type.
-            if not message.aggregate_type:
-                self._misuse.once("read-model-without-history", read_model).warn(
-                    "read model %r handles %s, which was published without the outbox. It is not "
-                    "in the history, so a rebuild would lose its effect permanently: raise such "
-                    "events in a transaction",
-                    read_model,
-                    message.event_type,
-                )
-
-    def _report_other_schema(self, subscriber: str, action: str) -> None:
-        self._misuse.once("read-model-other-schema", subscriber).warn(
-            "read model %r %s, but a rebuild empties its tables only in their declared schema, "
-            "and would apply events twice in any other: do not rebuild it. Use one table with "
-            "a column for the tenant, or declare it with @app.subscriber under the same name",
-            subscriber,
-            action,
-        )
+            self._misuse.once("read-model-other-schema", subscriber).warn(
+                "read model %r selects a schema with %r, but a rebuild empties its tables only in "
+                "their declared schema, and would apply events twice in any other: do not rebuild "
+                "it; %s",
+                subscriber,
+                sql[:200],
+                _OTHER_SCHEMA_FIX,
+            )
 
 
 _running: ContextVar[tuple[TableOwnership, str] | None] = ContextVar("table_writer", default=None)

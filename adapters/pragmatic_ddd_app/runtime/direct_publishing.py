@@ -33,6 +33,7 @@ class DirectPublishing:
     boundary: Boundary
     own_work: IOwnWork
     intake: IIntake
+    check: Callable[[str, str | None], None]  # see Subscriptions.check_direct
 
     @functools.cached_property
     def _only_sent(self) -> set[str]:
@@ -47,6 +48,7 @@ class DirectPublishing:
         self, message: OutboxMessage, addressee: Addressee, send: Callable[[], Receipt]
     ) -> Receipt:
         """See ``IDirectPublishing``."""
+        self.check(message.event_type, addressee.subscriber)
         try:
             if self.own_work.is_local_job(message):
                 return self._store_job(ReceivedEvent(message=message, addressee=addressee))

@@ -2,18 +2,16 @@
 
 from collections.abc import Sequence
 
-from pragmatic_ddd.application.diagnosis import Problem, warning
+from pragmatic_ddd.application.diagnosis import Problem
 from pragmatic_ddd_app.declarations.subscription import Subscription, by_name, subscribed_names
 
 
-def dependency_warnings(
-    dependents: Sequence[Subscription], declared: Sequence[Subscription]
-) -> list[Problem]:
-    """Return a warning for each dependency of these subscribers that skips events or ticks."""
+def dependency_problems(declared: Sequence[Subscription]) -> list[Problem]:
+    """Return a problem for each dependency that skips events or ticks."""
     handlers = by_name(declared)
     edges = [
         (dependent, dependency)
-        for dependent in dependents
+        for dependent in declared
         for name in dependent.depends_on
         for dependency in handlers.get(name, ())
     ]
@@ -29,20 +27,20 @@ def dependency_warnings(
         if dependent.cron_ticks & dependency.cron_ticks
     }
     return [
-        *(_warning(*pair) for pair in sorted(pairs - cron_pairs)),
-        *(_cron_warning(*pair) for pair in sorted(cron_pairs)),
+        *(_problem(*pair) for pair in sorted(pairs - cron_pairs)),
+        *(_cron_problem(*pair) for pair in sorted(cron_pairs)),
     ]
 
 
-def _cron_warning(dependent: str, dependency: str) -> Problem:
+def _cron_problem(dependent: str, dependency: str) -> Problem:
     problem = (
         f"subscriber {dependent!r} depends on {dependency!r} for a cron job. A replaced tick "
         f"counts as finished, so {dependent!r} can run although {dependency!r} has failed"
     )
-    return warning(problem, f"let {dependency!r} enqueue another job for {dependent!r} instead")
+    return Problem(problem, f"let {dependency!r} enqueue another job for {dependent!r} instead")
 
 
-def _warning(dependent: str, dependency: str) -> Problem:
+def _problem(dependent: str, dependency: str) -> Problem:
     problem = (
         f"subscriber {dependent!r} depends on {dependency!r}, which has latest_only=True. A "
         f"superseded event counts as finished, so {dependent!r} can handle it before "
@@ -52,4 +50,4 @@ def _warning(dependent: str, dependency: str) -> Problem:
         f"remove latest_only from {dependency!r}, or let it publish an event when it has "
         f"finished, and subscribe {dependent!r} to that event instead"
     )
-    return warning(problem, fix)
+    return Problem(problem, fix)
