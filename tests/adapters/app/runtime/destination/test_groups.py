@@ -173,13 +173,11 @@ def test_no_process_registers_the_new_group(shop, database, naming):
 
 @on_every_database
 @pytest.mark.usefixtures("finished_group")
-def test_some_shared_subscriptions_cause_one_warning(shop, database, caplog):
-    for label in ("first", "second"):
-        commit(shop.release(shop.new, roles=[]), label)
+def test_some_shared_subscriptions_are_refused_too(shop, database):
+    with pytest.raises(ConfigurationError, match=r"with the same subscribers \(payments\)"):
+        commit(shop.release(shop.new, roles=[]), "refused")
 
-    [warning] = warnings_in(caplog, "is new")
-    assert "has already handled with the same subscribers (payments)" in warning
-    assert groups(database) == {shop.old, shop.new}
+    assert groups(database) == {shop.old}
 
 
 @on_redis
