@@ -4,16 +4,12 @@ from datetime import timedelta
 
 import sqlalchemy as sa
 from pragmatic_ddd import IUnitOfWork
-from pragmatic_ddd_app import Retry, Router
+from pragmatic_ddd_app import Router
 from sqlalchemy import orm
 
 from shop.domain import Order, OrderPaid
 from shop.jobs import ReportUnpaidOrders, SendReceipt
 from shop.mailer import Mailer
-
-# The default retries end within an hour. These outlast a night's outage of the mail service:
-# they last at least 16 hours, and are at most 10 minutes apart.
-MAIL_RETRY = Retry(attempts=200)
 
 router = Router()
 router.cron("unpaid-orders", "0 7 * * *", ReportUnpaidOrders)  # at 07:00 UTC
@@ -24,12 +20,12 @@ def pack(event: OrderPaid, work: IUnitOfWork) -> None:
     work.get(Order, event.aggregate_id).pack()
 
 
-@router.subscriber("receipts", retry=MAIL_RETRY, timeout=timedelta(seconds=30))
+@router.subscriber("receipts", timeout=timedelta(seconds=30))
 def send_receipt(job: SendReceipt, mailer: Mailer) -> None:
     mailer.send(f"receipt for {job.order_id}", idempotency_key=job.event_id)
 
 
-@router.subscriber("reports", retry=MAIL_RETRY, timeout=timedelta(minutes=5))
+@router.subscriber("reports", timeout=timedelta(minutes=5))
 def report_unpaid_orders(job: ReportUnpaidOrders, session: orm.Session, mailer: Mailer) -> None:
     count = session.scalar(sa.select(sa.func.count(Order.id)).where(Order.status == "unpaid"))
     mailer.send(f"unpaid orders: {count}", idempotency_key=job.event_id)
