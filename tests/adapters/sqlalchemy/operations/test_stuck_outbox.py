@@ -19,6 +19,7 @@ DAY = 24 * 60
 FAILING = [("failing-sends", True)]
 WARNING = [("failing-sends", False)]
 IDLE = [("idle-outbox", True)]
+REJECTED = [("failing-messages", True)]
 
 
 def waiting(minutes, **columns):
@@ -51,14 +52,15 @@ CASES = {
     "a skip is not a success": ([in_outage(6), sent(1, status="SKIPPED")], FAILING),
     "local jobs run during an outage": ([in_outage(6), stored_job(1), stored_job(0)], FAILING),
     "jobs after an outage": ([in_outage(60, claimed_at=20), sent(10), stored_job(0)], []),
-    "a poison message among jobs": ([rejected(60), stored_job(0)], []),
+    "a poison message among jobs": ([rejected(60), stored_job(0)], REJECTED),
     "a backoff after the outage": ([in_outage(60, claimed_at=20), sent(10)], []),
     "everything is rejected": ([sent(60), rejected(6), rejected(2)], FAILING),
-    "a poison message in a quiet service": ([rejected(60), sent(30)], []),
+    "a poison message in a quiet service": ([rejected(60), sent(30)], REJECTED),
+    "a recent poison message": ([rejected(29), sent(20)], []),
     "between two scheduled runs": ([sent(3 * DAY), waiting(DAY - 5)], []),
     "no relay": ([sent(3 * DAY), waiting(DAY + 1)], IDLE),
     "a relay in a crash loop": ([waiting(DAY + 1, status="PROCESSING", due_at=-1)], IDLE),
-    "no relay for a retry": ([rejected(3 * DAY, due_at=2 * DAY), sent(2 * DAY)], IDLE),
+    "no relay for a retry": ([rejected(3 * DAY, due_at=2 * DAY), sent(2 * DAY)], IDLE + REJECTED),
     "an old backlog that drains": ([sent(60), waiting(3 * DAY)], []),
     "not due": ([waiting(2 * DAY, due_at=-60)], []),
     "resent": ([waiting(2 * DAY, receipt="orders/1")], []),

@@ -15,7 +15,7 @@ def test_the_defaults_are_those_of_the_documentation() -> None:
     assert config.poll_interval == dt.timedelta(minutes=5)
     assert config.grace == seconds(30)
     assert config.batch_size == 200
-    assert config.max_attempts == 10
+    assert config.max_attempts is None
     assert config.lease == seconds(60)
     assert config.send_timeout == seconds(3)
     assert config.backoff == Backoff(base=seconds(1), cap=dt.timedelta(minutes=5))

@@ -1,0 +1,102 @@
+"""An event that keeps failing is reported after 30 minutes, and an operator can retry it now."""
+
+import attrs
+import pytest
+
+from pragmatic_ddd.testing.messages import A_MINUTE, failed
+from pragmatic_ddd_sqlalchemy.operations import MessageFilter
+from tests.adapters.cli.test_status_missing_worker import store_unsent
+from tests.adapters.sqlalchemy.operations.shop import DEAD, RETRY
+from tests.support.durable.service import HOUR, TABLES, on_every_database, rows
+from tests.support.durable.store_steps import claim
+
+POSTPONED = attrs.evolve(RETRY, error="RetryLater: the handler asked", counted=False)
+
+
+def failing_age(shop):
+    (status,) = shop.app.subscribers.status()
+    return status.oldest_failing_age
+
+
+def retry_now(shop, result):
+    assert shop.ship.replay(shop.ship.dead_letter_ids(include_retrying=True)) == 1
+    (queue,) = claim(shop.store)
+    queue.result = result
+    shop.store.release([queue])
+
+
+def problem_codes(shop, cli):
+    return [
+        problem["code"] for problem in cli("status --json --database", shop.url).json["problems"]
+    ]
+
+
+@on_every_database
+def test_the_time_runs_from_the_first_failure_until_a_postponement_or_a_dead_letter(shop):
+    shop.fail("a1", RETRY)
+    shop.backdate(TABLES.deliveries, "status_at")
+    assert failing_age(shop) < A_MINUTE, "the wait before the first attempt does not count"
+
+    for last_result in (POSTPONED, DEAD):
+        shop.backdate(TABLES.deliveries, "failing_since")
+        retry_now(shop, RETRY)
+        assert failing_age(shop) > HOUR - A_MINUTE
+
+        retry_now(shop, last_result)
+        assert not failing_age(shop)
+
+        retry_now(shop, RETRY)
+        assert failing_age(shop) < A_MINUTE
+
+
+def test_the_check_fails_once_an_event_has_been_failing_for_30_minutes(shop, cli):
+    shop.fail("a1", RETRY)
+    assert cli("status --check --database", shop.url).code == 0
+
+    shop.backdate(TABLES.deliveries, "failing_since")
+
+    assert cli("status --check --database", shop.url).code == 1
+    assert problem_codes(shop, cli) == ["failing-events"]
+
+
+def fail_a_send(shop):
+    """Return the ids of a message that waits for a retry, and of one that was never tried."""
+    outbox = shop.app.store
+    store_unsent(shop, "step", "step")
+    claimed = outbox.claim_pending(batch_size=1, lease=A_MINUTE)
+    outbox.retry_later([attrs.evolve(attempt, retry_in=HOUR) for attempt in failed(*claimed)])
+    return [
+        row[0] for row in rows(shop.engine, "SELECT message_id FROM outbox_message ORDER BY id")
+    ]
+
+
+def claimed_ids(shop):
+    claimed = shop.app.store.claim_pending(batch_size=5, lease=A_MINUTE)
+    return {row.message.message_id for row in claimed}
+
+
+@on_every_database
+def test_a_failing_send_is_replayed_only_on_request_and_keeps_its_attempts(shop):
+    retrying, untried = fail_a_send(shop)
+    operations = shop.app.operations
+
+    assert operations.replay([retrying]) == 0
+    assert operations.replay(MessageFilter(), retrying=True) == 1
+
+    assert shop.app.store.find(retrying).attempts == 1
+    assert claimed_ids(shop) == {retrying, untried}
+    assert operations.replay([retrying], retrying=True) == 0, "a relay is sending it"
+    assert operations.skip([retrying], by="me", reason="late", retrying=True) == 0
+
+
+@pytest.mark.parametrize(
+    ("command", "is_sent"),
+    [("replay {}", True), ("replay --all --retrying --yes", True), ("skip {} --reason no", False)],
+)
+def test_the_command_line_replays_or_skips_a_failing_send(shop, cli, command, is_sent):
+    retrying, untried = fail_a_send(shop)
+
+    result = cli(f"{command.format(retrying)} --database", shop.url)
+
+    assert (result.code, result.out.split()[1:]) == (0, ["1", "message"])
+    assert claimed_ids(shop) == ({retrying, untried} if is_sent else {untried})
