@@ -80,9 +80,7 @@ def show(
         target.require(target.subscribers().tables.sagas)
         sagas = target.sagas(group)
         if (detail := sagas.find(name, key)) is None:
-            hint = _name_hint(sagas, name) or (
-                ": it has not started, or completed more than durable.saga-retention ago"
-            )
+            hint = _name_hint(sagas, name) or ": it has not started"
             raise CommandError(f"saga {name} has no instance {short_repr(key)}{hint}")
     if as_json:
         print_json(views.instance_json(detail))

@@ -24,6 +24,7 @@ from pragmatic_ddd_app.migration.broker_backlog import BrokerBacklog
 from pragmatic_ddd_app.migration.former_routes import first_missing_send, read_former_routes
 from pragmatic_ddd_app.migration.heartbeats import read_heartbeats, time_until_quiet
 from pragmatic_ddd_app.migration.lost_topics import check_topics_are_named
+from pragmatic_ddd_app.migration.saga_records import record_page
 from pragmatic_ddd_app.registry.subscriptions import Subscriptions
 from pragmatic_ddd_app.wiring.format_record import STORED_FORMAT, FormatRecord
 from pragmatic_ddd_app.wiring.outbox import Wiring
@@ -75,6 +76,7 @@ class Migration:
             self._change_tables()
             self._insert(functools.partial(self._record_destination, destination))
             self._transaction(self._record_topics)
+            self._record_sagas()
             backlog = self._receive_backlog()
             if not self.skip_broker:
                 self._adopt_positions()
@@ -171,6 +173,14 @@ class Migration:
         versioned = connection.execute(pairs.where(columns.aggregate_version.is_not(None)))
         routes = check.routes_of(versioned.tuples().all())
         check.rows.add(connection, routes - check.rows.read(connection))
+
+    def _record_sagas(self) -> None:
+        handlers = [subscription.saga for subscription in self.subscriptions.declared]
+        for saga in dict.fromkeys(handler.saga for handler in handlers if handler):
+            record = functools.partial(record_page, self.wiring.timers, saga)
+            last_id = self._transaction(functools.partial(record, None))
+            while last_id is not None:
+                last_id = self._transaction(functools.partial(record, last_id))
 
     def _receive_backlog(self) -> BrokerBacklog | None:
         """Store what the broker still has, and return its backlog if it was contacted."""

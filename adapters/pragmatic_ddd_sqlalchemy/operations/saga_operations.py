@@ -216,7 +216,7 @@ class SagaOperations:
         return self._read(read) or SagaPage(entries=(), next_after=None)
 
     def find(self, saga_type: str, key: str) -> SagaDetail | None:
-        """Return an instance with its current state, or ``None`` if it is unknown or purged."""
+        """Return an instance with its current state, or ``None`` if it is unknown."""
         check_type("saga_type", saga_type, str)
         check_type("key", key, str)
         if not all(text and distinct_keys([text]) for text in (saga_type, key)):

@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 
 import sqlalchemy as sa
 
+from pragmatic_ddd.domain import Saga
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd.ports.outbox_message import OutboxMessage, OutboxMode
 from pragmatic_ddd.ports.timers import TimerBacklog, TimerChange, TimerKind
@@ -116,9 +117,15 @@ class TimerRows:
         return sa.literal_column(self._now.on(connection).text).label("database_time")
 
     def apply(
-        self, connection: sa.Connection, changes: Sequence[TimerChange]
+        self,
+        connection: sa.Connection,
+        changes: Sequence[TimerChange],
+        saga_classes: Collection[type[Saga]] = (),
     ) -> dt.timedelta | None:
-        """Apply changes in order. Return the time until the first new timer is due, if any."""
+        """Apply changes in order. Return the time until the first new timer is due, if any.
+
+        With its class, a saga that has a row but no record is also recorded as completed.
+        """
         latest: dict[tuple[str, str], dict[str | None, TimerChange]] = {}
         for change in with_distinct_keys(changes):
             self._check_handled(change)
@@ -134,6 +141,7 @@ class TimerRows:
                 now, schema = self._time_and_schema(connection)
                 tenant = tenant_of(connection, self.store.engine, schema)
                 keep = owners_to_keep(changes)
+                self._complete_sagas(connection, effective, saga_classes, now)
                 due_in = self._write(connection, effective, now, keep=keep, tenant=tenant)
         self._on_applied(connection, changes)
         return due_in
@@ -185,6 +193,24 @@ class TimerRows:
         self._location.check_default_schema(connection, schema)
         return self.clock(utc(now)), schema
 
+    def _complete_sagas(
+        self,
+        connection: sa.Connection,
+        changes: Sequence[TimerChange],
+        saga_classes: Collection[type[Saga]],
+        now: dt.datetime,
+    ) -> None:
+        classes = {saga.aggregate_name: saga for saga in saga_classes}
+        completed = [
+            change.owner
+            for change in changes
+            if change.name is None and change.kind is TimerKind.TIMEOUT
+        ]
+        for name, key in sorted(completed):
+            is_recorded = self.sagas.complete(connection, self.key_of((name, key)), now)
+            if not is_recorded and name in classes:
+                self.sagas.add_completed(connection, self.outbox, classes[name], [key], now)
+
     def _write(
         self,
         connection: sa.Connection,
@@ -222,8 +248,6 @@ class TimerRows:
                 cancelled.append(TimerKey(owner_key=owner_key, name=change.name))
             else:
                 cleared_owners.append(owner_key)
-                if change.kind is TimerKind.TIMEOUT:
-                    self.sagas.complete(connection, owner_key, now)
         recreated = {row["owner_key"] for row in rows}
         self._clear(connection, [key for key in cleared_owners if key in recreated])
         if any(row["tenant_schemas"] for row in rows):
