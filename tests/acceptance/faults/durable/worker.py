@@ -255,7 +255,7 @@ class Worker:
         _wrap(store, "store_and_claim", after=after_store)
         if self.trap is not None and self.trap.point == "before_store_commit":
             # Only a transaction has this point: the server commits a single statement by itself.
-            store._store_in_one_statement = lambda *_: None
+            store._one_statement = lambda *_: None
             store.can_copy = False
         _wrap(Intake, "store", before=lambda *_: fire("before_store"), after=before_ack)
         _wrap(OwnWork, "mark_sent", before=lambda *_: fire("after_confirmation"))
