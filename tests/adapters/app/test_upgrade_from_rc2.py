@@ -91,6 +91,7 @@ def test_a_service_defines_no_inbox_table(unused_engine):
         "outbox_destination",
         "outbox_format",
         "outbox_message",
+        "outbox_topic",
     ]
 
 

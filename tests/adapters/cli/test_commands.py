@@ -277,6 +277,7 @@ def test_an_application_is_imported_from_the_current_directory(cli, module, name
         *OUTBOX_TABLES,
         *durable,
         "outbox_format",
+        "outbox_topic",
         "durable_position",
         "durable_removal",
     ]

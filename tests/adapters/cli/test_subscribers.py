@@ -169,6 +169,7 @@ def test_the_tables_are_created_only_on_request(cli):
     assert cli("schema --create --durable --json").json["created"] == [
         *(table.name for table in TABLES),
         "outbox_format",
+        "outbox_topic",
         "durable_position",
         "durable_removal",
     ]

@@ -276,3 +276,13 @@ ALTER TABLE outbox_message
   ADD KEY `outbox_message_due` (due_sort, id),
   ADD KEY `outbox_message_unsent` (unsent, aggregate_type, aggregate_id, id),
   ADD KEY `outbox_message_hindered` (hindered, aggregate_type, aggregate_id, id);
+
+CREATE TABLE outbox_topic (
+    id VARCHAR(200) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    outbox VARCHAR(200) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    aggregate_type VARCHAR(200) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    event_type VARCHAR(200) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    destination VARCHAR(700) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    topic VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin,
+    PRIMARY KEY (id)
+)ENGINE=InnoDB CHARSET=utf8mb4 COLLATE utf8mb4_bin;

@@ -276,3 +276,13 @@ CREATE INDEX outbox_message_failed ON outbox_message (id) WHERE status = 'FAILED
 CREATE INDEX outbox_message_hindered ON outbox_message (aggregate_type, aggregate_id, id) WHERE status NOT IN ('SENT', 'SKIPPED') AND (status <> 'PENDING' OR failures > 0 OR claim_token IS NOT NULL);
 
 CREATE INDEX outbox_message_unsent ON outbox_message (aggregate_type, aggregate_id, id) WHERE status NOT IN ('SENT', 'SKIPPED');
+
+CREATE TABLE outbox_topic (
+    id TEXT NOT NULL,
+    outbox TEXT NOT NULL,
+    aggregate_type TEXT NOT NULL,
+    event_type TEXT NOT NULL,
+    destination TEXT NOT NULL,
+    topic TEXT,
+    PRIMARY KEY (id)
+);

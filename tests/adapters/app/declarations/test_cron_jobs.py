@@ -292,14 +292,14 @@ def test_recurring_warns_of_its_traps(new_engine, caplog, *, job, options, misse
         assert "router.cron" in warning
 
 
-def test_cron_warns_only_of_a_dependency_that_can_skip_a_tick(new_engine, caplog):
+def test_cron_rejects_only_a_dependency_that_can_skip_a_tick(new_engine, caplog):
     router = new_router()
     router.cron("nightly", DAILY, sweep_at)
     assert warnings_at_start(an_app(new_engine(), routers=[router]), caplog) == []
 
     router.subscriber("report", event_type=Sweep, depends_on=["sweep"])(lambda _: None)
-    (warning,) = warnings_at_start(an_app(new_engine(), routers=[router]), caplog)
-    assert "'report' can run although 'sweep' has failed" in warning
+    with pytest.raises(ConfigurationError, match="'report' can run although 'sweep' has failed"):
+        an_app(new_engine(), routers=[router]).start()
 
 
 @pytest.mark.parametrize("latest_only", [True, False])

@@ -11,6 +11,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from pragmatic_ddd.application.broadcast import BroadcastSubscriber
 from pragmatic_ddd.application.command_executor import CommandExecutor
+from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_app import (
     AggregateRoot,
     Application,
@@ -131,7 +132,7 @@ def test_only_a_committed_change_is_reported(app, action, caplog):
     assert len(caplog.records) == (action in ("job", "sql"))
 
 
-def declare_broadcasts(app, senders, *, by_hand=False):
+def declare_broadcasts(app, senders, *, by_hand=False, ordered=True):
     for name, event_type, topic in [("paid", Paid, "public"), *senders]:
         broadcast = BroadcastSubscriber(
             messenger=app.messenger,
@@ -141,10 +142,9 @@ def declare_broadcasts(app, senders, *, by_hand=False):
             payload=lambda event: {},
         )
         handler = (lambda event, send=broadcast: send(event)) if by_hand else broadcast
-        app.subscriber(name, event_type=event_type)(handler)
+        app.subscriber(name, event_type=event_type, ordered=ordered)(handler)
 
 
-@pytest.mark.parametrize("by_hand", [False, True])
 @pytest.mark.parametrize(
     ("second", "warnings"),
     [
@@ -154,8 +154,8 @@ def declare_broadcasts(app, senders, *, by_hand=False):
         (("paid-v2", Paid, "public"), 0),
     ],
 )
-def test_broadcasts_in_different_queues_are_reported(app, second, warnings, by_hand, caplog):
-    declare_broadcasts(app, [second], by_hand=by_hand)
+def test_handlers_that_send_from_different_queues_are_reported(app, second, warnings, caplog):
+    declare_broadcasts(app, [second], by_hand=True)
 
     with OutboxTester(app) as tester:
         for _ in range(2):
@@ -164,9 +164,19 @@ def test_broadcasts_in_different_queues_are_reported(app, second, warnings, by_h
     assert caplog.text.count("overtake") == warnings
 
 
-def test_the_start_and_the_doctor_name_both_broadcasts(app, caplog):
+def test_declared_broadcasts_in_different_queues_are_rejected(app):
     declare_broadcasts(app, [("cancelled", Cancelled, "public")])
+    problem = "'cancelled' and 'paid' broadcast bank.order"
+
+    with pytest.raises(ConfigurationError, match=problem):
+        app.start()
+    with OutboxTester(app) as tester, pytest.raises(ConfigurationError, match=problem):
+        tester.deliver()
+    assert [found.severity for found in app.diagnose() if problem in found.problem] == ["error"]
+
+
+def test_unordered_broadcasts_may_have_several_names(app):
+    declare_broadcasts(app, [("cancelled", Cancelled, "public")], ordered=False)
 
     with app:
-        assert "'cancelled' and 'paid' broadcast bank.order" in caplog.text
-    assert "overtake" in str(app.diagnose())
+        assert "overtake" not in str(app.diagnose())

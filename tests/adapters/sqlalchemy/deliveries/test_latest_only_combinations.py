@@ -1,13 +1,13 @@
 """``latest_only=True`` together with a rate limit, and with ``depends_on``."""
 
 import datetime as dt
-import logging
 
 import attrs
 import pytest
 
 from pragmatic_ddd.application.durable.buffer import ClaimBuffer
 from pragmatic_ddd.application.durable.subscribers import DurableHandler, DurableSubscriber
+from pragmatic_ddd.errors import ConfigurationError
 from tests.support.durable.service import (
     HOUR,
     TABLES,
@@ -74,29 +74,27 @@ def test_a_successor_keeps_its_delay(store, database):
     assert not store.has_work([LATEST])
 
 
-def dependency_problems(app, caplog):
-    """Return the warnings about ``latest_only`` from the start, and those from ``doctor``."""
-    with caplog.at_level(logging.WARNING), app:
-        logged = [message for message in caplog.messages if "latest_only" in message]
-    found = [finding for finding in app.diagnose() if "latest_only" in finding.problem]
-    return logged, found
+def dependency_problems(app):
+    return [finding for finding in app.diagnose() if "latest_only" in finding.problem]
 
 
-def test_a_latest_only_dependency_is_reported_at_the_start_and_by_doctor(app, caplog):
+def test_a_latest_only_dependency_is_rejected_at_the_start_and_by_doctor(app):
     app.subscriber("mail", event_type=Step, depends_on=["render"])(lambda _: None)
     app.subscriber("mail", event_type=Echo, depends_on=["render"])(lambda _: None)
     app.subscriber("render", event_type=Step | Echo, latest_only=True)(lambda _: None)
 
-    (message,), (finding,) = dependency_problems(app, caplog)
+    (finding,) = dependency_problems(app)
+    with pytest.raises(ConfigurationError, match="'mail' depends on 'render'") as raised:
+        app.start()
 
-    assert message.startswith("subscriber 'mail' depends on 'render', which has latest_only=True")
-    assert message == f"{finding.problem}: {finding.fix}"
-    assert finding.severity == "warning"
+    assert str(finding) in str(raised.value)
+    assert finding.severity == "error"
 
 
-def test_a_dependency_that_skips_only_other_events_is_not_reported(app, caplog):
+def test_a_dependency_that_skips_only_other_events_is_accepted(app):
     app.subscriber("render", event_type=Step)(lambda _: None)
     app.subscriber("render", event_type=Echo, latest_only=True)(lambda _: None)
     app.subscriber("mail", event_type=Step, depends_on=["render"], latest_only=True)(lambda _: None)
 
-    assert dependency_problems(app, caplog) == ([], [])
+    with app:
+        assert dependency_problems(app) == []

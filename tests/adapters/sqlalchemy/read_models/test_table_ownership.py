@@ -7,14 +7,18 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
-from pragmatic_ddd.errors import SubscriptionError
+from pragmatic_ddd.errors import ConfigurationError, SubscriptionError
+from pragmatic_ddd_app import Retry
+from pragmatic_ddd_pytest import OutboxTester
 from tests.adapters.sqlalchemy.read_models.journal import TOTALS, Note, add_note, run, service
 from tests.adapters.sqlalchemy.read_models.test_emptying import metadata, other_schema
 from tests.adapters.sqlalchemy.read_models.test_operating import findings
+from tests.support import servers
 from tests.support.durable.service import (
     PATIENCE,
     Echo,
     Step,
+    an_app,
     notes,
     on_postgresql,
     record,
@@ -22,6 +26,8 @@ from tests.support.durable.service import (
 )
 
 __all__ = ["metadata", "other_schema"]
+
+ONCE = Retry(attempts=1)
 
 
 class Ledger(orm.DeclarativeBase):
@@ -51,8 +57,13 @@ def warnings_in(caplog):
     return [record.message for record in caplog.records if "table_ownership" in record.name]
 
 
+def errors(database):
+    query = "SELECT last_error FROM durable_delivery WHERE status = 'FAILED'"
+    return [error for (error,) in rows(database, query)]
+
+
 @pytest.mark.parametrize("has_own_session", [False, True])
-def test_write_of_another_subscriber_is_reported_once(database, app, caplog, has_own_session):
+def test_write_of_another_subscriber_fails(database, app, has_own_session):
     def with_given_session(event: Echo, session: orm.Session) -> None:
         session.add(Note(label=event.label))
 
@@ -60,35 +71,43 @@ def test_write_of_another_subscriber_is_reported_once(database, app, caplog, has
         with app.session() as session, session.begin():
             with_given_session(event, session)
 
-    app.subscriber("imports")(with_own_session if has_own_session else with_given_session)
+    app.subscriber("imports", retry=ONCE)(
+        with_own_session if has_own_session else with_given_session
+    )
 
     run(app)  # the first load would refuse a table that the subscriber has already written to
     run(app, "a1 b1", Echo)
 
-    [warning] = warnings_in(caplog)
-    assert "subscriber 'imports' writes to table notes of read model 'journal'" in warning
-    assert sorted(notes(database)) == ["a1", "b1"]
+    _, second = errors(database)
+    assert "subscriber 'imports' writes to table notes of read model 'journal'" in second
+    assert notes(database) == []
 
 
-def test_each_writing_subscriber_is_reported(app, caplog):
+def test_the_tester_shows_the_write_of_another_subscriber(app):
     app.subscriber("imports")(add_note)
-    app.subscriber("refunds")(add_note)
 
-    run(app)  # the first load needs an empty table
+    with OutboxTester(app) as tester, pytest.raises(SubscriptionError, match="'imports' writes"):
+        tester.deliver(Step(aggregate_id="a", label="a1"))
+
+
+def test_a_subscriber_may_ask_for_a_rebuild(database, app):
+    @app.subscriber("nightly", retry=ONCE)
+    def rebuild(_event: Echo) -> None:
+        app.read_models.rebuild("journal")
+
     run(app, "a1")
+    run(app, "b1", Echo)
 
-    imports, refunds = sorted(warnings_in(caplog))
-    assert "'imports'" in imports
-    assert "'refunds'" in refunds
+    assert errors(database) == []
 
 
-def test_write_of_an_async_subscriber_is_reported(database, caplog):
+def test_write_of_an_async_subscriber_fails(database):
     async def add(event: Step, session: AsyncSession) -> None:
         session.add(Note(label=event.label))
 
     async def serve():
         app = service(create_async_engine(database.url.set(drivername="sqlite+aiosqlite")), add)
-        app.subscriber("imports")(add)
+        app.subscriber("imports", retry=ONCE)(add)
         async with app.lifespan():
             assert await asyncio.to_thread(app.wait_until_idle, PATIENCE)
             async with app.session() as session, session.begin():
@@ -97,11 +116,11 @@ def test_write_of_an_async_subscriber_is_reported(database, caplog):
 
     asyncio.run(serve())
 
-    [warning] = warnings_in(caplog)
-    assert "'imports'" in warning
+    [error] = errors(database)
+    assert "'imports'" in error
 
 
-def test_reads_and_other_tables_are_not_reported(database, app, caplog):
+def test_reads_and_other_tables_are_allowed(database, app, caplog):
     @app.subscriber("count")
     def count(_event: Step, session: orm.Session) -> None:
         amount = session.scalar(sa.select(sa.func.count(Note.id)))
@@ -115,16 +134,21 @@ def test_reads_and_other_tables_are_not_reported(database, app, caplog):
     assert warnings_in(caplog) == []
 
 
-def test_event_that_bypassed_the_outbox_is_reported_once(database, app, caplog):
-    with app:
-        assert app.wait_until_idle(PATIENCE)
-        for label in ("a1", "a2"):
-            app.event_manager.publish(Step(aggregate_id="a", label=label))
-        assert app.wait_until_idle(PATIENCE)
+@pytest.mark.parametrize(
+    "has_broker", [False, pytest.param(True, marks=pytest.mark.service("redis"))]
+)
+def test_event_of_a_read_model_cannot_bypass_the_outbox(database, new_engine, has_broker):
+    options = {"broker": servers.redis_url(), "topic": "never-written"} if has_broker else {}
+    app = an_app(new_engine(), metadata=Note.metadata, archive=True, **options)
+    app.read_model("journal", tables=[Note])(add_note)
 
-    [warning] = warnings_in(caplog)
-    assert "'journal' handles durable.step, which was published without the outbox" in warning
-    assert notes(database) == ["a1", "a2"]
+    with app:
+        with pytest.raises(SubscriptionError, match="'journal' would lose its effect"):
+            app.event_manager.publish(Step(aggregate_id="a", label="a1"))
+        if not has_broker:
+            app.event_manager.publish(Echo(aggregate_id="a", label="a2"))
+
+    assert rows(database, "SELECT * FROM durable_delivery") == []
 
 
 @on_postgresql
@@ -142,11 +166,12 @@ def test_write_to_the_table_of_a_tenant_is_reported(
             session.connection().execution_options(schema_translate_map={None: other_schema})
         add_note(event, session)
 
-    run(service(new_engine(), add_for_tenant), "a1 a2")
+    run(service(new_engine(), add_for_tenant, retry=ONCE), "a1")
 
-    [warning] = warnings_in(caplog)
-    assert other_schema in warning
-    assert len(rows(database, f"SELECT id FROM {other_schema}.notes")) == 2
+    is_certain = route == "schema_translate_map"
+    [report] = errors(database) if is_certain else warnings_in(caplog)
+    assert other_schema in report
+    assert len(rows(database, f"SELECT id FROM {other_schema}.notes")) == (0 if is_certain else 1)
 
 
 @pytest.mark.parametrize(
@@ -158,24 +183,21 @@ def test_write_to_the_table_of_a_tenant_is_reported(
         ([Entry.__table__], None),
     ],
 )
-def test_table_that_is_shared_with_an_unlisted_class_needs_partial(
-    database, new_engine, caplog, listed, unlisted
+def test_table_that_is_shared_with_an_unlisted_class_is_rejected(
+    database, new_engine, listed, unlisted
 ):
     Ledger.metadata.drop_all(database)
     Ledger.metadata.create_all(database)
     app = service(new_engine(), handler=None)
     app.read_model("journal", tables=listed)(add_sale)
 
-    run(app, "a1")
-
-    assert rows(database, "SELECT kind FROM entries") == [("sale",)]
     if unlisted is None:
-        assert "also holds" not in caplog.text + findings(app)
+        run(app, "a1")
+        assert rows(database, "SELECT kind FROM entries") == [("sale",)]
+        assert "also holds" not in findings(app)
         assert app.read_models.rebuild("journal").gaps == ()
         return
     problem = f"table entries also holds the rows of {unlisted}, which"
-    assert problem in caplog.text
+    with pytest.raises(ConfigurationError, match=problem):
+        app.start()
     assert problem in findings(app)
-    with pytest.raises(SubscriptionError, match=problem):
-        app.read_models.rebuild("journal")
-    app.read_models.rebuild("journal", partial=True)
