@@ -64,10 +64,7 @@ class SagaPages:
     def _instance(self, visit: Visit) -> Response:
         name, key = visit.query("type"), visit.query("key")
         if self.operations is None or (detail := self.operations.find(name, key)) is None:
-            problem = (
-                f"Saga {short_repr(name)} has no instance {short_repr(key)}. It may have been "
-                "purged."
-            )
+            problem = f"Saga {short_repr(name)} has no instance {short_repr(key)}."
             raise HTTPException(HTTPStatus.NOT_FOUND, problem)
         state = json.dumps(detail.state, ensure_ascii=False).encode(errors="backslashreplace")
         return visit.render("saga", detail=detail, state=state, now=self.now())

@@ -18,17 +18,16 @@ from tests.support.durable.service import timer_rows
         ("0 0 3 * * ?", "0 3 * * *"),
         ("0 0 3 ? * FRI#3 *", "0 3 * * FRI#3"),
         ("0 9 * * sat-sun", "0 9 * * sat-7"),
-        # As 0.3.0 stores them. Other text would count as an edit, which skips due ticks.
+        # As 0.3.0 stores them. Other text would count as an edit.
         ("00 30  02 * * sun-sun", "00 30 02 * * sun-sun"),
         ("0 */60 0-5 L jan-3 1", "*/60 0-5 L jan-3 1"),
     ],
 )
-def test_the_stored_expression_suits_a_released_relay(app, database, expression, stored, caplog):
+def test_the_stored_expression_suits_a_released_relay(app, database, expression, stored):
     run(app, expression, "01-01 00:00")
 
     assert timer_rows(database, "cron") == [(stored,)]
     assert next(cronsim.CronSim(stored, dt.datetime.now(dt.UTC)))
-    assert "exceeds" not in caplog.text
 
 
 @pytest.mark.parametrize(
@@ -40,6 +39,9 @@ def test_the_stored_expression_suits_a_released_relay(app, database, expression,
         ("0 9 * * ? *", "start with the second"),
         ("0 0 9 * * ? 2031", "no year"),
         ("0 9 * * FRI-MON", "split it"),
+        ("*/120 * * * *", "exceeds the 60 values of the minute field"),
+        ("*/90 * * * * *", "second field"),
+        ("0 0/48 * * *", "hour field"),
         ("0 61 9 * * *", "Bad minute"),
     ],
 )
@@ -65,12 +67,3 @@ def test_a_fixed_second_fires_once_when_the_clocks_change(app, second, times, ex
 @pytest.mark.parametrize(("now", "expected"), [("14", []), ("15", ["01 02:30+0100"])])
 def test_a_fixed_second_is_awaited_within_its_minute(app, now, expected):
     assert run(app, "15 30 2 * * *", "01-01 01:30:10", f"01-01 01:30:{now}") == expected
-
-
-@pytest.mark.parametrize("expression", ["*/120 * * * *", "*/90 * * * * *", "0 0/48 * * *"])
-def test_a_step_beyond_its_field_is_accepted_with_a_warning(app, expression, caplog):
-    run(app, expression, "01-01 00:00")
-
-    assert caplog.text.count("recurring event 'report': the step") == 1
-    (check,) = [result for result in app.run_checks() if result.check == "timers"]
-    assert "recurring event 'report': the step" in check.findings[0].problem

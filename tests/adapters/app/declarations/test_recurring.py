@@ -75,11 +75,52 @@ def test_daylight_saving_time_neither_drops_nor_repeats_a_tick(app, cron, times,
     assert run(app, cron, *times) == expected
 
 
+def start(engine, cron, time):
+    """Start a release whose relay has yet to fire anything."""
+    app = an_app(engine)
+    app.recurring("report", cron, timezone="Europe/Berlin", event=step)
+    app.outbox.timers.clock = lambda _: dt.datetime.fromisoformat(f"2030-{time}Z")
+    with app.engine.begin() as connection:
+        app._subscriptions.durable.register_recurring(connection)
+
+
 @on_every_database
 def test_an_edited_schedule_starts_at_its_next_tick(new_engine):
-    assert not run(an_app(new_engine()), "0 3 * * *", "01-01 00:00")
-    assert not run(an_app(new_engine()), "0 2 * * *", "01-01 02:30")
-    assert run(an_app(new_engine()), "0 2 * * *", "01-02 02:30") == ["02 02:00+0100"]
+    start(new_engine(), "0 3 * * *", "01-01 00:00")
+    start(new_engine(), "0 4 * * *", "01-01 01:30")
+    assert run(an_app(new_engine()), "0 4 * * *", "01-01 03:00") == ["01 04:00+0100"]
+
+
+@on_every_database
+@pytest.mark.parametrize(("missed", "days"), [("latest", [3]), ("all", [1, 2, 3])])
+def test_the_due_ticks_of_an_edited_schedule_fire_first(new_engine, missed, days):
+    start(new_engine(), "0 3 * * *", "01-01 00:00")
+
+    found = run(an_app(new_engine()), "0 * * * *", "01-03 05:30", "01-03 06:00", missed=missed)
+
+    assert found == [*(f"0{day} 03:00+0100" for day in days), "03 07:00+0100"]
+
+
+@pytest.mark.parametrize(("last", "hour"), [("0 3 * * *", "03"), ("0 4 * * *", "04")])
+def test_alternating_schedules_neither_skip_nor_repeat_a_due_tick(new_engine, last, hour):
+    start(new_engine(), "0 3 * * *", "01-01 00:00")
+    for cron in ("0 4 * * *", "0 3 * * *", "0 4 * * *"):
+        start(new_engine(), cron, "01-02 12:00")
+
+    found = run(an_app(new_engine()), last, "01-02 12:01", "01-03 12:00", missed="all")
+
+    assert found == ["01 03:00+0100", "02 03:00+0100", f"03 {hour}:00+0100"]
+
+
+def test_the_previous_release_applies_an_edit_after_the_due_ticks(app, new_engine, database):
+    run(app, "0 3 * * *", "01-01 00:00")
+    start(new_engine(), "0 4 * * *", "01-01 12:00")
+
+    app.outbox.timers.clock = lambda _: dt.datetime.fromisoformat("2030-01-01 12:00Z")
+    with app.engine.begin() as connection:
+        assert fire(app, connection, TimerKind.RECURRING)
+
+    assert timer_rows(database, "cron, next_cron") == [("0 4 * * *", None)]
 
 
 def test_an_event_that_is_renamed_with_an_alias_keeps_its_timer(app, database):
