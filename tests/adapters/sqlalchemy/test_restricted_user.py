@@ -1,11 +1,13 @@
 """A PostgreSQL user from whom row-level security or missing grants hide rows."""
 
 import datetime as dt
+import re
 import secrets
 
 import pytest
 import sqlalchemy as sa
 
+from pragmatic_ddd.errors import OutboxSchemaError
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, delivered
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_app.administration import Administration
@@ -62,23 +64,46 @@ def grants_status(store):
     ("policies", "status"),
     [
         (["TO CURRENT_USER USING (true)"], "error"),
-        (["USING (aggregate_id = 'tenant')"], "warning"),
-        (["USING (true)", "AS RESTRICTIVE USING (id < 0)"], "warning"),
-        (["FOR SELECT USING (true)", "FOR UPDATE USING (true)"], "warning"),
+        (["USING (aggregate_id = 'tenant')"], "error"),
+        (["USING (true)", "AS RESTRICTIVE USING (id < 0)"], "error"),
+        (["FOR SELECT USING (true)", "FOR UPDATE USING (true)"], "error"),
         (["USING (true)"], "ok"),
     ],
 )
-def test_row_level_security_is_reported_if_it_can_hide_rows(owner, store, policies, status, caplog):
+def test_row_level_security_is_reported_if_it_can_hide_rows(owner, store, policies, status):
     execute(owner, f"ALTER TABLE {store.table} ENABLE ROW LEVEL SECURITY")
     for number, policy in enumerate(policies):
         execute(owner, f"CREATE POLICY policy_{number} ON {store.table} {policy}")
 
-    store.validate_schema()
+    if status == "ok":
+        store.validate_schema()
+    else:
+        with pytest.raises(OutboxSchemaError, match=r"row-level security .* USING \(true\)"):
+            store.validate_schema()
 
-    assert ("row-level security" in caplog.text) == (status != "ok")
     assert grants_status(store) == status
     assert grants_status(SqlAlchemyOutboxStore(owner, store.table)) == "ok"
     assert store.purge(older_than=dt.timedelta()) == (1 if status == "ok" else 0)
+
+
+@pytest.mark.parametrize(
+    ("restart", "is_behind"),
+    [("RESTART", True), ("RESTART WITH 2", False)],
+)
+def test_a_sequence_behind_its_table_is_rejected_if_it_can_be_read(
+    owner, store, restart, is_behind
+):
+    execute(owner, f"ALTER TABLE {store.table} ALTER COLUMN id {restart}")
+    of_owner = SqlAlchemyOutboxStore(owner, store.table)
+
+    store.validate_schema()
+    if is_behind:
+        with pytest.raises(OutboxSchemaError, match="is behind its table") as raised:
+            of_owner.validate_schema()
+        results = DatabaseChecks(of_owner).run(skip=set(CHECKS) - {"schema"})
+        assert "error" in [result.status for result in results]
+        execute(owner, re.search("SELECT setval.*", str(raised.value))[0])
+    of_owner.validate_schema()
 
 
 def test_unreadable_tables_stop_a_purge_but_not_a_resend(owner, store, caplog):

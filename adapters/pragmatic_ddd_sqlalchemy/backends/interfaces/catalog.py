@@ -5,7 +5,6 @@ from abc import abstractmethod
 from collections.abc import Collection, Iterator
 from typing import Any, Protocol
 
-import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.diagnosis import Problem
@@ -34,21 +33,6 @@ _PARTIAL_INDEXES: dict[str, tuple[tuple[str, ...], str]] = {
     "failed": (("id",), FAILED),
     "ended": (("sent_at",), "sent_at IS NOT NULL"),
 }
-
-
-@attrs.frozen(kw_only=True)
-class HiddenRows:
-    """Row-level security on one table.
-
-    Attributes:
-        problem: What it does.
-        fix: The statements that remove it.
-        is_certain: Whether it hides every row. Otherwise, a policy's condition decides.
-    """
-
-    problem: str
-    fix: str
-    is_certain: bool
 
 
 class ICatalog(Protocol):
@@ -104,8 +88,15 @@ class ICatalog(Protocol):
         """Return the names of the indexes that are reflected, although queries cannot use them."""
         return ()
 
-    def hidden_rows(self, table: sa.Table, connection: sa.Connection) -> HiddenRows | None:
-        """Describe a table's row-level security, unless this role reaches all of its rows."""
+    def hidden_rows(self, table: sa.Table, connection: sa.Connection) -> Problem | None:
+        """Describe a table's row-level security, unless this role reaches all of its rows.
+
+        A hidden row causes no error: a relay finds nothing to send, and reports an empty backlog.
+        """
+        return None
+
+    def lagging_sequence(self, table: sa.Table, connection: sa.Connection) -> Problem | None:
+        """Describe the sequence of a table's ``id``, if it is known to be behind the rows."""
         return None
 
 

@@ -5,8 +5,8 @@ from typing import Any
 
 import sqlalchemy as sa
 
+from pragmatic_ddd.application.diagnosis import Problem
 from pragmatic_ddd_sqlalchemy.backends.interfaces.catalog import (
-    HiddenRows,
     ICatalog,
     partial_index_problems,
 )
@@ -16,6 +16,18 @@ _SEQUENCE = sa.text("""
 SELECT s.seqcache, s.seqincrement, s.seqcycle FROM pg_sequence AS s
 WHERE s.seqrelid = CAST(pg_get_serial_sequence(:table, 'id') AS regclass)
 """)
+# An identity column needs no privilege on its sequence, so a restricted user may not read it.
+_READABLE_SEQUENCE = sa.text("""
+SELECT CAST(t.oid AS text) AS table_name, s.name AS sequence_name
+FROM to_regclass(
+    concat_ws('.', quote_ident(CAST(:schema AS text)), quote_ident(CAST(:name AS text)))) AS t (oid)
+CROSS JOIN pg_get_serial_sequence(CAST(t.oid AS text), 'id') AS s (name)
+WHERE has_sequence_privilege(s.name, 'SELECT') AND has_table_privilege(t.oid, 'SELECT')
+""")
+# The rows are read as of the statement's start, and the sequence later, so a concurrent insert
+# cannot make it seem behind.
+_IDS = "SELECT (SELECT max(id) FROM {table}), last_value + CAST(is_called AS int) FROM {sequence}"
+_ADVANCE = "SELECT setval('{literal}', max(id)) FROM {table}"
 _PERSISTENCE = sa.text("SELECT relpersistence FROM pg_class WHERE oid = CAST(:table AS regclass)")
 _SERVER_ENCODING = sa.text("SHOW server_encoding")
 _SCHEMA = sa.text("""
@@ -85,24 +97,44 @@ class PostgreSqlCatalog(ICatalog):
         location = {"schema": schema_of(table, connection), "name": table.name}
         return connection.scalars(_INVALID_INDEXES, location).all()
 
-    def hidden_rows(self, table: sa.Table, connection: sa.Connection) -> HiddenRows | None:
+    def hidden_rows(self, table: sa.Table, connection: sa.Connection) -> Problem | None:
         return _hidden_rows(table, connection)
 
+    def lagging_sequence(self, table: sa.Table, connection: sa.Connection) -> Problem | None:
+        return _lagging_sequence(table, connection)
 
-def _hidden_rows(table: sa.Table, connection: sa.Connection) -> HiddenRows | None:
+
+def _hidden_rows(table: sa.Table, connection: sa.Connection) -> Problem | None:
     location = {"schema": schema_of(table, connection), "name": table.name}
     commands = connection.execute(_COMMANDS, location).all()
     if all(command.covers_all_rows for command in commands):
         return None
     name = commands[0].table_name
     role = commands[0].role_name
-    is_certain = not any(command.has_policy for command in commands)
-    effect = "hides all rows" if is_certain else "may hide rows"
-    return HiddenRows(
+    has_policy = any(command.has_policy for command in commands)
+    effect = "can hide rows" if has_policy else "hides all rows"
+    return Problem(
         problem=f"for user {role}, row-level security {effect} of {name}",
         fix=f"ALTER TABLE {name} DISABLE ROW LEVEL SECURITY, or drop any restrictive policy and "
         f"CREATE POLICY all_rows ON {name} TO {role} USING (true)",
-        is_certain=is_certain,
+    )
+
+
+def _lagging_sequence(table: sa.Table, connection: sa.Connection) -> Problem | None:
+    location = {"schema": schema_of(table, connection), "name": table.name}
+    names = connection.execute(_READABLE_SEQUENCE, location).one_or_none()
+    if names is None:
+        return None
+    quoted = {"table": names.table_name, "sequence": names.sequence_name}
+    query = sa.text(_IDS.format(**quoted).replace(":", r"\:"))
+    highest_id, next_id = connection.execute(query).one()
+    if highest_id is None or next_id > highest_id:
+        return None
+    literal = names.sequence_name.replace("'", "''")
+    return Problem(
+        problem=f"the sequence {names.sequence_name} is behind its table, as after a copy, so new "
+        f"events would be reordered or rejected (next id {next_id}, highest id {highest_id})",
+        fix=f"stop the writers, and run {_ADVANCE.format(literal=literal, **quoted)}",
     )
 
 

@@ -6,12 +6,11 @@ from collections.abc import Iterator, Sequence
 import sqlalchemy as sa
 from sqlalchemy.exc import DBAPIError
 
-from pragmatic_ddd.application.diagnosis import Note, Problem, Severity, warning
+from pragmatic_ddd.application.diagnosis import Note, Problem, warning
 from pragmatic_ddd_sqlalchemy.backends.interfaces.doctor import IServerChecks, quoted
 from pragmatic_ddd_sqlalchemy.backends.interfaces.errors import server_code
 from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
 from pragmatic_ddd_sqlalchemy.connections.engine import is_autocommit
-from pragmatic_ddd_sqlalchemy.connections.row_security import hidden_rows
 from pragmatic_ddd_sqlalchemy.connections.timeouts import is_behind_pooler
 from pragmatic_ddd_sqlalchemy.errors import POOLER_ADVICE, is_denied, is_read_only
 from pragmatic_ddd_sqlalchemy.operations.aggregate_index import needs_aggregate_index
@@ -111,9 +110,9 @@ def grant_problems(
 
 def row_security_problems(table: sa.Table, connection: sa.Connection) -> Iterator[Problem]:
     """Find row-level security that hides rows of a table from the user."""
-    if (hidden := hidden_rows(table, connection)) is not None:
-        severity = Severity.ERROR if hidden.is_certain else Severity.WARNING
-        yield Problem(hidden.problem, hidden.fix, severity)
+    hidden = backend_of(connection.dialect).catalog.hidden_rows(table, connection)
+    if hidden is not None:
+        yield hidden
 
 
 def unused_archive(outbox: sa.Table, connection: sa.Connection) -> Iterator[Problem]:
