@@ -16,7 +16,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from pragmatic_ddd.errors import ConfigurationError, OutboxSchemaError
 from pragmatic_ddd_app import Application
-from pragmatic_ddd_app.migration import heartbeats, steps
+from pragmatic_ddd_app.migration import heartbeats, saga_records, steps
 from pragmatic_ddd_cli.commands import execute
 from pragmatic_ddd_sqlalchemy import define_tables, validate_schema
 from pragmatic_ddd_sqlalchemy.migrations import upgrade_to_format_10
@@ -24,7 +24,7 @@ from pragmatic_ddd_sqlalchemy.table_catalog import all_tables
 from tests.compat.application import billing_service
 from tests.compat.database import restored
 from tests.compat.sample import Billed, released
-from tests.compat.workflow import Base, Workflow
+from tests.compat.workflow import Base, Dunning, Workflow
 from tests.support.databases import EVERY_DATABASE
 
 _FORMAT_9 = "1.0.0rc2"
@@ -182,6 +182,58 @@ def test_two_runs_at_once_migrate_and_lock_out_the_earlier_format(database):
         assert library_differences(url, service_tables()) == []
         assert run_sql(url, "SELECT * FROM outbox_format") == [("outbox_message", 10)]
         assert_format_9_is_rejected(url)
+
+
+def saga_statuses(url):
+    return dict(run_sql(url, "SELECT saga_key, status FROM durable_saga"))
+
+
+def add_forgotten_sagas(url, keys):
+    for key in keys:
+        run_sql(url, "INSERT INTO dunnings (id, outcome, version) VALUES (:id, 'paid', 2)", id=key)
+
+
+@pytest.mark.parametrize("database", EVERY_DATABASE)
+def test_sagas_without_a_record_stay_completed_even_after_an_interruption(database, monkeypatch):
+    def record_first_page(timers, saga, after, connection):
+        if after is not None:
+            raise KeyboardInterrupt
+        return saga_records.record_page(timers, saga, after, connection)
+
+    monkeypatch.setattr(saga_records, "_PAGE_SIZE", 2)
+    keys = ["0", "Z", "old", "zz", "\u00e4rger"]
+    with stopped_service(database) as url:
+        recorded = saga_statuses(url)
+        assert "RUNNING" in recorded.values()
+        add_forgotten_sagas(url, keys)
+        with monkeypatch.context() as patch:
+            patch.setattr(steps, "record_page", record_first_page)
+            with pytest.raises(KeyboardInterrupt):
+                Workflow(url).app.migrate()
+
+        Workflow(url).app.migrate()
+
+        assert saga_statuses(url) == recorded | dict.fromkeys(keys, "COMPLETED")
+
+
+def test_a_saga_that_the_same_release_renames_is_not_recorded_as_completed(monkeypatch):
+    monkeypatch.setattr(Dunning, "aggregate_name", "compat.arrears")
+    with stopped_service() as url:
+        add_forgotten_sagas(url, ["old"])
+
+        Workflow(url).app.migrate()
+
+        renamed = "SELECT saga_key FROM durable_saga WHERE saga_type = 'compat.arrears'"
+        assert run_sql(url, renamed) == [("old",)]
+
+
+def test_a_saga_whose_table_the_migration_cannot_see_is_reported(caplog):
+    with stopped_service() as url:
+        run_sql(url, "ALTER TABLE dunnings RENAME TO elsewhere")
+
+        Workflow(url).app.migrate()
+
+    assert "saga compat.dunning has run, but its table dunnings is missing" in caplog.text
 
 
 def test_the_senders_of_the_earlier_format_find_their_destination_retired():

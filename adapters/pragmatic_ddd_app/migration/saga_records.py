@@ -8,12 +8,15 @@ import contextlib
 import sqlalchemy as sa
 from sqlalchemy.orm import class_mapper
 
+from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.domain import Saga
 from pragmatic_ddd.domain.saga import saga_id
 from pragmatic_ddd.errors import SagaCorrelationError
 from pragmatic_ddd_sqlalchemy.statements.table_access import has_tables
 from pragmatic_ddd_sqlalchemy.timers.saga_instances import state_table_of
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
+
+_logger = get_logger(__name__)
 
 _PAGE_SIZE = 500
 
@@ -22,8 +25,15 @@ def record_page(
     timers: TimerRows, saga: type[Saga], after: object, connection: sa.Connection
 ) -> object:
     """Record the next rows of a saga's table. Return the last id, or ``None`` at the end."""
-    # The same release may add the saga, and create its table later.
     if after is None and not has_tables([state_table_of(saga)], connection):
+        # Otherwise, this release adds the saga, and creates its table later.
+        if saga.aggregate_name in timers.sagas.names(connection, timers.outbox):
+            _logger.warning(
+                "saga %s has run, but its table %s is missing: if each tenant's schema has one, "
+                "record its completed instances before you start the service; see UPGRADING.md",
+                saga.aggregate_name,
+                state_table_of(saga).fullname,
+            )
         return None
     id_column = class_mapper(saga).all_orm_descriptors["id"]
     query = sa.select(id_column).order_by(id_column).limit(_PAGE_SIZE)

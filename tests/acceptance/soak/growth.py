@@ -41,7 +41,8 @@ SHORTEST_JUDGED_RUN = max(limit.steady_from for limit in LIMITS.values()) + 15
 
 def is_bounded(table: str) -> bool:
     """Return whether a table belongs to the library, and must not keep growing."""
-    return table.startswith(("outbox", "durable")) and table != ARCHIVE
+    # A saga's record is kept, like its row in the application's own table.
+    return table.startswith(("outbox", "durable")) and table not in (ARCHIVE, "durable_saga")
 
 
 def sample(minute: float, process_ids: Mapping[str, int], engine: sa.Engine) -> Sample:

@@ -34,11 +34,10 @@ app = Application.service(
     roles="write",
     broker=f"rocketmq://{servers.rocketmq_name_server()}",
     topic=engine.url.database,
-    # An hour is the shortest retention of deliveries and sagas.
+    # An hour is the shortest retention of deliveries.
     settings={
         "outbox.retention": "5min",
         "durable.retention": "1h",
-        "durable.saga-retention": "1h",
     },
 )
 api = FastAPI(lifespan=app.lifespan)

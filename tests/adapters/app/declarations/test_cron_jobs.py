@@ -274,22 +274,32 @@ def warnings_at_start(app, caplog):
 
 
 @pytest.mark.parametrize(
-    ("job", "options", "missed", "expected"),
+    ("job", "problem"), [(Sweep, "would stop all later ticks"), (sweep_at, "could overlap")]
+)
+def test_a_recurring_job_that_could_stop_or_overlap_fails_the_start(new_engine, job, problem):
+    app = an_app(new_engine(), routers=[new_router()])
+    app.recurring("nightly", DAILY, event=job)
+
+    with pytest.raises(ConfigurationError, match=f"{problem}.*router.cron"):
+        app.start()
+
+    (finding,) = [finding for finding in app.diagnose() if problem in finding.problem]
+    assert finding.severity == "error"
+
+
+@pytest.mark.parametrize(
+    ("job", "options", "missed"),
     [
-        (Sweep, {}, "latest", ["stops all later ticks"]),
-        (sweep_at, {}, "latest", ["can overlap"]),
-        (Sweep, {}, "all", []),
-        (sweep_at, {"latest_only": True}, "latest", []),
-        (sweep_at, {"ordered": False}, "latest", []),
+        (Sweep, {}, "all"),
+        (sweep_at, {"latest_only": True}, "latest"),
+        (sweep_at, {"ordered": False}, "latest"),
     ],
 )
-def test_recurring_warns_of_its_traps(new_engine, caplog, *, job, options, missed, expected):
+def test_a_recurring_job_starts_with_a_choice(new_engine, caplog, *, job, options, missed):
     app = an_app(new_engine(), routers=[new_router(**options)])
     app.recurring("nightly", DAILY, event=job, missed=missed)
 
-    for warning, problem in zip(warnings_at_start(app, caplog), expected, strict=True):
-        assert problem in warning
-        assert "router.cron" in warning
+    assert warnings_at_start(app, caplog) == []
 
 
 def test_cron_rejects_only_a_dependency_that_can_skip_a_tick(new_engine, caplog):
@@ -304,7 +314,7 @@ def test_cron_rejects_only_a_dependency_that_can_skip_a_tick(new_engine, caplog)
 
 @pytest.mark.parametrize("latest_only", [True, False])
 def test_recurring_gives_ticks_a_key_only_if_none_can_block(new_engine, database, latest_only):
-    app = an_app(new_engine(), routers=[new_router(latest_only=latest_only)])
+    app = an_app(new_engine(), routers=[new_router(latest_only=latest_only, ordered=latest_only)])
     app.recurring("nightly", DAILY, event=sweep_at)
 
     with OutboxTester(app) as tester:

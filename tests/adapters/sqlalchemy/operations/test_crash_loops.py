@@ -154,7 +154,7 @@ def test_a_recurring_job_with_the_key_of_a_cron_job_is_not_its_tick(new_engine):
     calls = []
     app = an_app(new_engine(), POLLING, events=[Export, Bill])
     app.cron("nightly", DAILY, Export)
-    app.recurring("bill", DAILY, event=lambda _: Bill(aggregate_id="nightly"))
+    app.recurring("bill", DAILY, event=lambda _: Bill(aggregate_id="nightly"), missed="all")
     app.subscriber("nightly", event_type=Export | Bill)(lambda job: calls.append(type(job)))
 
     with app:

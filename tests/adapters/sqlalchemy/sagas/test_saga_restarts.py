@@ -27,8 +27,10 @@ from tests.support.durable.workflow import (
     Moved,
     Noticed,
     TimedOut,
+    Trip,
     a_saga_app,
     idle,
+    logs,
     send,
     timer_names,
 )
@@ -89,7 +91,7 @@ class Dunning(Base, Versioned, Saga, name="durable.dunning"):
         if event.label == "brief":
             self.complete()
 
-    @starts_with(lambda event: event.key)
+    @starts_with(lambda event: event.key, restart=False)
     def noticed(self, event: Noticed) -> None:
         self.log.append(event.label)
 
@@ -252,15 +254,37 @@ def test_a_start_does_not_reset_a_running_instance(app, database):
     assert log_of(database) == ["third", "again"]
 
 
-def test_a_start_without_the_option_is_ignored_with_a_warning(app, database, caplog):
+def test_a_start_with_restart_false_is_ignored(app, database, caplog):
     with app:
         run_once(app)
-        send(app, Moved, "not a start")
         start = send(app, Noticed, "second")
         idle(app)
-    assert instances(database) == [("COMPLETED", 2, 2)]
-    (warning,) = [message for message in caplog.messages if "restart=True" in message]
-    assert start.event_id in warning
+    assert instances(database) == [("COMPLETED", 2, 1)]
+    assert not [message for message in caplog.messages if start.event_id in message]
+
+
+def test_a_start_without_the_option_is_a_dead_letter_until_it_may_restart(
+    new_engine, database, monkeypatch
+):
+    with a_saga_app(new_engine()) as app:
+        send(app, Begun, "end")
+        start = send(app, Begun, "second")
+        idle(app)
+    ((status, error),) = rows(
+        database, "SELECT status, last_error FROM durable_delivery WHERE failures = 1"
+    )
+    assert status == "FAILED"
+    assert "would start saga durable.trip 'k', which has completed" in error
+
+    @starts_with(lambda event: event.key, restart=True)
+    def begun(self, event: Begun) -> None:
+        self.follow(event)
+
+    monkeypatch.setattr(Trip, "begun", begun)
+    with a_saga_app(new_engine()) as app:
+        app.subscribers.named("durable.trip").replay([start.event_id])
+        idle(app)
+    assert logs(database) == {"k": "second"}
 
 
 def test_a_restart_cancels_only_the_timers_of_its_instance(app, database):
@@ -303,13 +327,12 @@ def test_a_fired_timeout_of_the_earlier_run_is_not_applied(app, new_engine, data
     assert timer_names(database) == ["limit"]
 
 
-@pytest.mark.parametrize("tables", [["durable_saga"], ["calls", "letters", "dunnings"]])
 @pytest.mark.parametrize("next_events", [[Begun], [Moved, Begun]])
-def test_a_saga_restarts_after_its_instance_or_row_is_purged(app, database, tables, next_events):
+def test_a_saga_restarts_after_its_row_is_deleted(app, database, next_events):
     with app:
         run_once(app)
         with database.begin() as connection:
-            for table in tables:
+            for table in ("calls", "letters", "dunnings"):
                 connection.exec_driver_sql(f"DELETE FROM {table}")
         for kind in next_events:
             send(app, kind, "second")
@@ -387,7 +410,7 @@ def test_no_event_is_ignored_while_a_restart_waits_under_a_former_name(
     assert instances(database) == [("COMPLETED", 2, 0)]
 
 
-def test_another_saga_with_the_same_key_does_not_prevent_a_restart(app, database):
+def test_another_saga_with_the_same_key_is_not_its_former_name(app, database):
     with app:
         run_once(app)
         with database.begin() as connection:
@@ -395,7 +418,7 @@ def test_another_saga_with_the_same_key_does_not_prevent_a_restart(app, database
         add_instance(database, "durable.trip", "RUNNING")
         send(app, Begun, "second")
         idle(app)
-    assert log_of(database) == ["second"]
+    assert log_of(database) == ["first", "second"]
 
 
 def test_a_duplicate_of_the_start_does_not_restart_it(app, database):
