@@ -177,29 +177,27 @@ def test_the_error_shows_where_the_handler_was(app, database, time_out, wake, is
     assert ".wait(" in traceback
 
 
-def test_timeouts_follow_the_retry_policy_and_too_many_threads_fail_liveness(
-    new_engine, database, time_out, wake
-):
+def test_too_many_abandoned_threads_fail_liveness(new_engine, database, time_out, wake):
     metrics = CountingMetrics()
     settings = {"durable.handler-timeout": "1h", "durable.max-abandoned-handlers": 1}
     app = an_app(new_engine(), settings, metrics=metrics)
     was_live = []
 
-    @app.subscriber("pdf", retry=Retry(attempts=2, first_delay=MILLISECOND))
+    @app.subscriber("pdf", retry=ONCE)
     def render(event: Step):
         was_live.append(app.health().is_live)
         time_out()
         wake.wait(PATIENCE.total_seconds())
 
     with app:
-        publish(app, "a1")
-        eventually(lambda: states(database) == [("FAILED", 2)])
+        publish(app, "a1 b1")
+        eventually(lambda: states(database) == [("FAILED", 1)] * 2)
         assert was_live == [True, True]
         assert not app.health().is_live
         wake.set()
         eventually(lambda: app.health().is_live)
 
-    assert states(database) == [("FAILED", 2)]
+    assert states(database) == [("FAILED", 1)] * 2
     assert metrics.count("handler_timed_out", subscriber="pdf") == 2
 
 

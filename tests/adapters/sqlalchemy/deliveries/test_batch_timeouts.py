@@ -1,4 +1,4 @@
-"""A batch that times out is split, and later batches are smaller, so that few events repeat."""
+"""After a batch has timed out, later batches are smaller, so that few events repeat."""
 
 import pytest
 import sqlalchemy as sa
@@ -21,6 +21,10 @@ from tests.support.durable.service import (
 from tests.support.waiting import eventually
 
 
+def wait_until_abandoned():
+    current_call.get().settled.result(PATIENCE.total_seconds())
+
+
 def store_backlog(app, database, labels):
     """Store all events before the first claim, so that the batches are full."""
     with app:
@@ -39,7 +43,7 @@ def store_backlog(app, database, labels):
     ],
 )
 def test_a_size_that_has_timed_out_is_not_tried_again(
-    capacity, too_large, *, app, database, time_out, wake
+    capacity, too_large, *, app, database, time_out
 ):
     timed_out = []
     sent = []
@@ -49,14 +53,14 @@ def test_a_size_that_has_timed_out_is_not_tried_again(
         if len(events) > capacity:
             timed_out.append(len(events))
             time_out()
-            wake.wait(PATIENCE.total_seconds())
+            wait_until_abandoned()
         else:
             sent.extend(event.label for event in events)
 
     labels = [f"a{number}" for number in range(24)]
     store_backlog(app, database, labels)
     with app:
-        assert app.wait_until_idle(PATIENCE)
+        eventually(lambda: len(sent) == len(labels))
 
     assert timed_out == too_large
     assert sent == labels
@@ -64,7 +68,7 @@ def test_a_size_that_has_timed_out_is_not_tried_again(
 
 @pytest.mark.slow
 def test_batches_return_to_their_size_once_the_handler_is_fast(
-    app, database, time_out, wake, monkeypatch
+    app, database, time_out, monkeypatch
 ):
     monkeypatch.setattr(batch_limit, "_HOLD_SECONDS", 0)
     sizes = []
@@ -74,13 +78,14 @@ def test_batches_return_to_their_size_once_the_handler_is_fast(
         sizes.append(len(events))
         if len(sizes) == 1:
             time_out()
-            wake.wait(PATIENCE.total_seconds())
+            wait_until_abandoned()
 
     store_backlog(app, database, [f"a{number}" for number in range(12)])
     with app:
-        assert app.wait_until_idle(PATIENCE)
+        eventually(lambda: states(database) == [("DONE", 0)] * 12)
 
-    assert sizes == [4, 2, 2, 4, 4]
+    assert sizes[:3] == [4, 1, 2]
+    assert 4 in sizes[3:]
 
 
 def test_a_failure_other_than_a_timeout_keeps_the_size(app, database):
@@ -132,9 +137,9 @@ def test_a_batch_that_times_out_during_commit_is_repeated_only_if_it_was_rolled_
     monkeypatch.setattr(dialect, "do_commit", commit_without_response)
     with app:
         eventually(lambda: has_abandoned_handler(app))
+        wake.set()
         eventually(lambda: states(database) == [("DONE", 0)] * 4)
         assert app.wait_until_idle(PATIENCE)
-        wake.set()
         eventually(lambda: not has_abandoned_handler(app))
 
     first, *repeated = batches

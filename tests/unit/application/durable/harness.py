@@ -1,5 +1,6 @@
 """A processor and its scheduler, with a scripted store, serializer, handler and rate limit."""
 
+import contextlib
 import math
 import threading
 
@@ -12,6 +13,7 @@ from pragmatic_ddd.application.durable.processing import DeliveryProcessor
 from pragmatic_ddd.application.durable.rate_limits import Permit
 from pragmatic_ddd.application.durable.scheduler import DeliveryScheduler
 from pragmatic_ddd.application.durable.subscribers import DurableHandler, DurableSubscriber
+from pragmatic_ddd.application.durable.supervision import WorkerReplaced
 from pragmatic_ddd_local import CountingMetrics
 from tests.unit.application.durable.builders import Step, batch_of, delay_without_jitter, seconds
 from tests.unit.application.durable.primitives import SimulatedLoop, SimulatedWorkers
@@ -89,7 +91,17 @@ class Harness:
         """Handle all deliveries of the queues as one batch, without a scheduler."""
         batch = batch_of(claimed)
         subscriber = subscriber or self.subscriber(batch_size=len(batch), **options)
-        return self.processor.process(subscriber, batch)
+        if all(handler.timeout is None for handler in subscriber.handlers.values()):
+            return self.processor.process(subscriber, batch)
+        ends = []
+
+        def work():  # not in the test's thread, which could not be abandoned
+            with contextlib.suppress(WorkerReplaced):
+                ends.append(self.processor.process(subscriber, batch, lambda: ends.append(False)))
+
+        self.simulation.start_thread("worker", work)
+        self.simulation.wait(lambda: ends)
+        return ends[0]
 
     def process_in_thread(self, claimed, **options):
         self.simulation.start_thread("worker", lambda: self.process(claimed, **options))

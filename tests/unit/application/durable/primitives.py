@@ -84,7 +84,7 @@ class SimulatedLock:
 
 @attrs.define
 class SimulatedWatchdog:
-    """Replaces ``Watchdog``, for callbacks that always ask to be called again."""
+    """Replaces ``Watchdog``."""
 
     simulation: Simulation
 
@@ -94,7 +94,7 @@ class SimulatedWatchdog:
 
         def watch():
             delay = seconds
-            while not self.simulation.wait(lambda: has_ended, delay):
+            while delay is not None and not self.simulation.wait(lambda: has_ended, delay):
                 delay = on_overdue()
 
         self.simulation.start_thread("watchdog", watch)

@@ -6,7 +6,7 @@ import attrs
 import pytest
 
 from pragmatic_ddd.application.durable.loop_watch import LoopWatch
-from tests.unit.application.durable.builders import queues, seconds
+from tests.unit.application.durable.builders import progress, queues, seconds
 from tests.unit.application.durable.primitives import SimulatedWorkers
 
 
@@ -67,22 +67,27 @@ def test_only_the_timeout_of_the_blocking_call_advances(harness, simulation):
     assert remaining_seconds(harness) == pytest.approx({"a1": 8, "b1": 9.9})
 
 
-def test_a_call_that_a_blocked_loop_keeps_from_starting_gets_its_whole_timeout(harness, simulation):
+@pytest.mark.parametrize(
+    ("has_default_timeout", "expected"), [(True, "dead letter"), (False, None)]
+)
+def test_only_the_dead_letter_of_the_default_timeout_does_not_wait_for_the_loop(
+    harness, simulation, has_default_timeout, expected
+):
     class BlockedWorkers(SimulatedWorkers):
         def start(self, name, work):
-            def work_after_the_block():
-                simulation.wait(lambda: False, 7)
-                work()
+            pass
 
-            super().start(name, work_after_the_block)
-
-    subscriber = harness.subscriber(uses_loop=True, timeout=seconds(5))
+    subscriber = harness.subscriber(
+        uses_loop=True, timeout=seconds(5), has_default_timeout=has_default_timeout
+    )
     subscriber = attrs.evolve(subscriber, workers=BlockedWorkers(simulation))
-    harness.hang("a1")
+    claimed = queues("a1")
+    harness.block_loop("a1")
 
-    harness.process(queues("a1"), subscriber)
+    harness.process_in_thread(claimed, subscriber=subscriber)
+    simulation.run(8)
 
-    assert (harness.calls, simulation.elapsed) == (["a1"], pytest.approx(7 + 5))
+    assert progress(claimed) == [(0, expected)]
 
 
 def test_the_timeouts_continue_when_the_loop_responds(harness, simulation):

@@ -1,15 +1,23 @@
 """A call that times out, or whose event an operator skips, is ended."""
 
 import asyncio
+import threading
 
 import pytest
 
 from pragmatic_ddd.application.durable.calls import current_call
+from pragmatic_ddd.application.durable.config import Retry
 from pragmatic_ddd.errors import ClaimLostError
 from tests.unit.application.durable.builders import a_queue, labels_of, progress, queues, seconds
 from tests.unit.application.durable.harness import ScriptedLimiter
 
 TIMEOUT = seconds(2)
+
+
+def wait_for_cancellation(simulation):
+    is_cancelled = threading.Event()
+    current_call.get().add_task("task", is_cancelled.set)
+    simulation.wait(is_cancelled.is_set)
 
 
 def test_a_hung_handler_fails_at_its_timeout_and_uses_an_attempt(harness, simulation):
@@ -53,13 +61,15 @@ def test_an_abandoned_handler_counts_until_it_returns_and_its_success_is_ignored
     assert harness.metrics.count("consumed") == 0
 
 
-def test_a_handler_is_abandoned_even_if_no_thread_can_be_started(harness, simulation):
+def test_a_timeout_takes_effect_once_a_thread_can_be_started(harness, simulation):
     claimed = queues("a1")
     harness.hang("a1")
     harness.process_in_thread(claimed, timeout=TIMEOUT)
-
     simulation.can_start_threads = False
-    simulation.run(2)
+    simulation.run(3)
+
+    simulation.can_start_threads = True
+    simulation.run(0.25)
 
     assert progress(claimed) == [(0, "retry 1 s")]
 
@@ -84,13 +94,66 @@ def test_a_task_that_ignores_its_cancellation_gets_two_more_seconds(harness, sim
     assert harness.processor.supervisor.abandoned_count == 1
 
 
-def test_a_call_that_cannot_get_a_thread_uses_no_attempt(harness, simulation):
+def test_a_task_that_returns_after_its_cancellation_has_still_timed_out(harness):
     claimed = queues("a1")
-    simulation.can_start_threads = False
+    harness.hang_in_task("a1")
 
     harness.process(claimed, timeout=TIMEOUT)
 
-    assert progress(claimed) == [(0, "wait 0.5 s")]
+    assert progress(claimed) == [(0, "retry 1 s")]
+    assert not claimed[0].keeps_claim
+
+
+def test_the_default_timeout_is_not_retried_even_if_it_is_in_pause_on(harness):
+    claimed = queues("a1 b1")
+    harness.hang_in_task("a1")
+
+    harness.process(
+        claimed, timeout=TIMEOUT, has_default_timeout=True, retry=Retry(pause_on=[Exception])
+    )
+
+    assert harness.calls == ["a1 b1"]
+    assert progress(claimed) == [(0, "dead letter"), (0, "dead letter")]
+
+
+def test_a_batch_that_is_still_running_is_not_split(harness):
+    claimed = queues("a1 b1")
+    harness.hang("a1")
+
+    harness.process(claimed, timeout=TIMEOUT)
+
+    assert harness.calls == ["a1 b1"]
+    assert progress(claimed) == [(0, "wait 0.5 s"), (0, "wait 0.5 s")]
+    assert all(queue.keeps_claim for queue in claimed)
+
+
+def test_an_abandoned_suspect_ends_its_turn(harness):
+    harness.hang("a1")
+    harness.process([a_queue(takeovers=2, crashes=1)], timeout=TIMEOUT)
+
+    harness.process([a_queue("b1", takeovers=2, crashes=1)])
+
+    assert harness.store.done == ["b1"]
+
+
+@pytest.mark.parametrize("shuts_down", [False, True])
+def test_an_abandoned_handler_frees_its_worker_and_keeps_its_lease(harness, simulation, shuts_down):
+    harness.store.waiting += queues("a1 b1")
+    gate = harness.hang("a1")
+    scheduler = harness.start(harness.subscriber(timeout=TIMEOUT))
+    simulation.run(3)
+    assert harness.store.done == ["b1"]
+    if shuts_down:
+        scheduler.shutdown()
+
+    simulation.run(60)
+    assert harness.store.times["renew"][-1] > 50
+    gate.set()
+    simulation.run(0.25)
+
+    releases = [(queue.key, queue.keeps_claim) for queue in harness.store.released]
+    assert releases == [("a", True), ("b", False), ("a", False)]
+    assert not scheduler.late_calls.exist
 
 
 def test_the_wait_for_a_rate_limit_does_not_count_toward_the_timeout(harness, simulation):
@@ -103,7 +166,7 @@ def test_the_wait_for_a_rate_limit_does_not_count_toward_the_timeout(harness, si
 
 
 def test_no_later_half_is_as_large_as_one_that_has_timed_out(harness):
-    harness.hang("a1")
+    harness.actions["a1"] = lambda: wait_for_cancellation(harness.simulation)
 
     harness.process(queues("a1 b1 c1 d1"), timeout=TIMEOUT)
 
@@ -129,7 +192,8 @@ def test_a_batch_that_times_out_during_its_commit_is_not_split(harness, simulati
 
     def commit_slowly():
         current_call.get().begin_commit()
-        simulation.run(60)
+        wait_for_cancellation(simulation)
+        raise asyncio.CancelledError
 
     harness.actions["a1"] = commit_slowly
     harness.process(claimed, timeout=TIMEOUT, marks_deliveries=True)
