@@ -19,7 +19,7 @@ from pragmatic_ddd.application.inputs.arguments import safe_repr
 from pragmatic_ddd.application.inputs.timestamp import TIMESTAMP
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.errors import EventSerializationError
-from pragmatic_ddd.ports.message_headers import OCCURRED_AT, PAYLOAD_ENCODING, PAYLOAD_TYPE
+from pragmatic_ddd.ports.message_headers import ALIASES, OCCURRED_AT, PAYLOAD_ENCODING, PAYLOAD_TYPE
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 
 _misuse = MisuseLog(__name__)
@@ -91,6 +91,10 @@ def stored_output(
     if not FORMAT_HEADERS.isdisjoint(headers):  # copied from another message
         remove_format(headers)
         headers.pop(OCCURRED_AT, None)  # it would replace this event's time
+    if event.event_aliases:
+        headers[ALIASES] = ",".join(event.event_aliases)
+    elif ALIASES in headers:  # a consumer would take this event for the one that it was copied from
+        del headers[ALIASES]
     content_type = content_type_of(serializer)
     unchecked: object = output  # OutboxMessage rejects another type
     is_binary = isinstance(unchecked, bytes) and not is_text(output)

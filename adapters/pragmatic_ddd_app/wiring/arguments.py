@@ -44,6 +44,7 @@ _EXPECTED_EVENTS = "events must be a list of event classes, such as [OrderPaid]"
 OWN_HEADERS = frozenset(
     {
         message_headers.AGGREGATE_EPOCH,
+        message_headers.ALIASES,
         message_headers.DATA_SCHEMA,
         message_headers.OCCURRED_AT,
         message_headers.OPERATION_CODE,

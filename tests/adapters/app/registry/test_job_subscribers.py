@@ -38,7 +38,9 @@ class Forgotten(Job, name="durable.forgotten"):
 
 @pytest.fixture
 def app(new_engine):
-    return an_app(new_engine(), events=[Step, Forgotten], routers=[writing_router()], roles=[])
+    app = an_app(new_engine(), events=[Step, Forgotten], routers=[writing_router()], roles=[])
+    app._subscriptions.first_commit.is_needed = False  # so that only the jobs register anything
+    return app
 
 
 @pytest.mark.parametrize("events", [[Step], [Forgotten]], ids=["unlisted", "listed"])

@@ -4,6 +4,7 @@ import datetime as dt
 
 import pytest
 
+from pragmatic_ddd import DomainEvent
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports import AggregateMessageEnvelope
 from pragmatic_ddd_app import Router, enqueue
@@ -59,6 +60,26 @@ def test_a_service_without_topics_joins_no_group_and_keeps_its_jobs(service, top
     (stream,) = streams(client, topic)
     assert client.xlen(stream) == 1
     assert client.xinfo_groups(stream) == []
+
+
+def test_a_consumer_that_knows_only_a_former_name_gets_a_renamed_event(service, topic):
+    class Settled(DomainEvent, name="shop.settled", aliases=("shop.bought", Paid.event_type)): ...
+
+    class Other(DomainEvent, name="shop.other"): ...
+
+    received = []
+    copied = {"pragmatic-ddd-aliases": Paid.event_type}  # as if it forwarded another's headers
+    shop = service(topic, events=[Settled, Other], headers=lambda: copied)
+    billing = service(f"{topic}-billing", routers=[collecting(received, Paid, topic=topic)])
+
+    with shop, billing:
+        record(shop, Other(aggregate_id="other"))
+        assert shop.wait_until_idle(PATIENCE)
+        copied.clear()
+        record(shop, Settled(aggregate_id="last"))
+        wait_for_last(received, billing)
+
+    assert received == ["last"]
 
 
 def test_a_saga_sends_a_command_to_another_service_and_gets_the_reply(service, topic, caplog):
