@@ -53,14 +53,35 @@ mainly_on_mariadb = pytest.mark.parametrize(
 
 
 def commit_early(session):
-    is_mysql = session.get_bind().dialect.name == "mysql"
-    session.execute(sa.text("TRUNCATE TABLE notes" if is_mysql else "COMMIT"))
+    """Use the driver's cursor, on which the library cannot reject the statement."""
+    with contextlib.closing(session.connection().connection.cursor()) as cursor:
+        cursor.execute(committing_statement(session))
+
+
+def committing_statement(session):
+    return "TRUNCATE TABLE notes" if session.get_bind().dialect.name == "mysql" else "COMMIT"
 
 
 def run(app, labels="a1"):
     with app:
         publish(app, labels)
         assert app.wait_until_idle(PATIENCE)
+
+
+@on_every_database
+def test_a_statement_that_would_commit_is_rejected(app, database):
+    @app.subscriber("notes")
+    def write(event: Step, session: orm.Session):
+        session.add(Note(label=event.label))
+        session.flush()
+        session.execute(sa.text(committing_statement(session)))
+
+    with OutboxTester(app) as outbox:
+        publish(app, "a1")
+        with pytest.raises(UnitOfWorkError, match="was not run"):
+            outbox.deliver()
+
+        assert (states(database), notes(database)) == ([DEAD], [])
 
 
 @mainly_on_mariadb
