@@ -171,7 +171,7 @@ class Migration:
         columns = self.wiring.store.table.c
         pairs = sa.select(columns.aggregate_type, columns.event_type).distinct()
         versioned = connection.execute(pairs.where(columns.aggregate_version.is_not(None)))
-        routes = check.routes_of(versioned.tuples().all())
+        routes = check.routes_of((row.aggregate_type, row.event_type) for row in versioned)
         check.rows.add(connection, routes - check.rows.read(connection))
 
     def _record_sagas(self) -> None:

@@ -89,7 +89,9 @@ def topics(engine):
 def deploy_errors(app):
     results = app.run_checks(skip=["broker"])
     [result] = [result for result in results if result.check == "destination"]
-    return [str(finding) for finding in result.findings if finding.blocks_deploy]
+    return [
+        f"{finding.problem}: {finding.fix}" for finding in result.findings if finding.blocks_deploy
+    ]
 
 
 def test_a_commit_for_two_topics_stores_nothing(new_process, engine):
@@ -224,7 +226,7 @@ def test_each_destination_has_its_own_record(new_process):
 def test_the_migration_records_the_events_in_the_outbox(new_process, engine, call, settings):
     commit(new_process(broker=None, topic=None), paid(1).ship())
     with engine.begin() as connection:
-        sent = "status = 'SENT', sent_at = created_at, receipt = 'confirmed'"
+        sent = "status = 'SENT', sent_at = '2020-01-01 00:00:00', receipt = 'confirmed'"
         connection.exec_driver_sql(f"UPDATE outbox_message SET {sent}")
         connection.exec_driver_sql("DROP TABLE outbox_topic")
 

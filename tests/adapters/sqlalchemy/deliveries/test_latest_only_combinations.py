@@ -87,7 +87,7 @@ def test_a_latest_only_dependency_is_rejected_at_the_start_and_by_doctor(app):
     with pytest.raises(ConfigurationError, match="'mail' depends on 'render'") as raised:
         app.start()
 
-    assert str(finding) in str(raised.value)
+    assert f"{finding.problem}: {finding.fix}" in str(raised.value)
     assert finding.severity == "error"
 
 
