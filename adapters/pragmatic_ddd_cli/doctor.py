@@ -125,11 +125,13 @@ def doctor(
 
 
 def _for_deploy(result: CheckResult) -> CheckResult:
+    blocking = [Finding.of(result.check, note) for note in result.notes if note.blocks_deploy]
     findings = (
         attrs.evolve(finding, severity=finding.deploy_severity or finding.severity)
-        for finding in result.findings
+        for finding in (*result.findings, *blocking)
     )
-    return attrs.evolve(result, findings=tuple(findings))
+    notes = (note for note in result.notes if not note.blocks_deploy)
+    return attrs.evolve(result, findings=tuple(findings), notes=tuple(notes))
 
 
 def _as_json(finding: Finding) -> dict[str, object]:

@@ -116,7 +116,7 @@ class UnplacedGroup(Finding):
 
 @attrs.frozen
 class Note(Problem):
-    """An observation that can be normal. It is not a finding, so it never fails ``doctor``."""
+    """An observation that can be normal. It fails ``doctor`` only by its ``deploy_severity``."""
 
     severity: Severity = Severity.WARNING
 

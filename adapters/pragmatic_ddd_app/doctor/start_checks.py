@@ -41,6 +41,7 @@ def discarding_worker_problems(
             "the application has no subscriber and no broker, so a worker would mark its events "
             "as sent without delivering them",
             "pass its routers as Application.service(routers=[...]), and import the modules that "
-            "declare their subscribers. If it has none yet, run no worker",
+            "declare their subscribers. If it has none yet, run no worker, and pass "
+            "--roles write to doctor",
         )
     ]

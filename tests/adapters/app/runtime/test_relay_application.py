@@ -47,8 +47,9 @@ def test_a_commit_in_the_relays_process_does_not_report_a_missing_start(engine, 
     assert warning_codes(caplog) == []
 
 
-def test_the_missing_subscribers_are_reported_only_once(engine, caplog):
+def test_a_relay_without_a_subscriber_or_a_broker_does_not_start(engine, caplog):
     app = an_app(engine)
 
-    assert RelayService(application=app._lifecycle.relay_application()).run_once() == 0
-    assert warning_codes(caplog) == ["no-subscribers"]
+    assert RelayService(application=app._lifecycle.relay_application()).run_once() == 1
+    assert "the application has no subscriber and no broker" in caplog.text
+    assert warning_codes(caplog) == []
