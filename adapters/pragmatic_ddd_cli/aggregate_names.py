@@ -13,7 +13,7 @@ def aggregate_tables(app: Application[Any]) -> dict[str, str]:
     """Return the table of each aggregate, by its name. A saga is renamed with a command."""
     return {
         mapper.class_.aggregate_name: mapper.base_mapper.local_table.description
-        for mapper in roots_in(app.store.table.metadata)
+        for mapper in roots_in(app._wiring.metadata)  # noqa: SLF001
         if mapper.class_.aggregate_name and not issubclass(mapper.class_, Saga)
     }
 
