@@ -7,7 +7,7 @@ import contextlib
 import datetime as dt
 import re
 from collections.abc import Collection, Iterator
-from typing import Any
+from typing import Any, Literal
 
 from pragmatic_ddd.application.diagnosis import Note, Problem, warning
 from pragmatic_ddd.application.events.wire_format import DEAD_LETTER_SUFFIX
@@ -40,7 +40,7 @@ def memory_problems(config: RedisConfig) -> Iterator[Problem]:
         yield (Note if evicts else warning)(
             f"Redis at {config.address} uses {used / limit:.0%} of its maxmemory, and accepts no "
             f"events once it is full{' and has no key left to evict' if evicts else ''}",
-            "raise maxmemory, or set or lower redis.trim-after in the services that publish",
+            "raise maxmemory, or lower redis.trim-after in the services that publish",
         )
 
 
@@ -74,21 +74,21 @@ def _holds_cache(connections: RedisConnections) -> bool:
 
 
 def _trimming_note(
-    connections: RedisConnections, stream: str, age: dt.timedelta | None
+    connections: RedisConnections, stream: str, age: dt.timedelta | Literal[False]
 ) -> Note | None:
     execute: Any = connections.execute
     if not (length := execute("XLEN", stream)):
         return None
     subject = f"stream {stream}, whose length is {length}"
-    if age is None:
+    if age is False:
         return Note(
             f"this service does not trim {subject}, so it can fill the memory of Redis",
-            "set redis.trim-after, for example to 7d, unless another program trims it",
+            "remove redis.trim-after = off, unless another program trims it",
         )
     if not (groups := execute("XINFO", "GROUPS", stream)):
         return Note(
             f"redis.trim-after does not trim {subject}, because it has no consumer group",
-            "start its consumer; if none needs the old entries, delete them with XTRIM",
+            "start its consumer; if no service needs the old entries, set redis.max-length",
         )
     cutoff_milliseconds = (int(execute("TIME")[0]) - age.total_seconds()) * 1000
     for fields in groups:

@@ -2,12 +2,13 @@
 
 import datetime as dt
 import re
-from typing import Any, Final, Self
+from typing import Any, Final, Literal, Self
 
 import attrs
 from attrs import validators
 
 from pragmatic_ddd.application.configuration import bind
+from pragmatic_ddd.application.configuration.binding import MAY_BE_EMPTY
 from pragmatic_ddd.application.inputs.arguments import (
     RedactedValueError,
     between,
@@ -16,6 +17,7 @@ from pragmatic_ddd.application.inputs.arguments import (
     optional_secret,
     safe_repr,
 )
+from pragmatic_ddd.application.outbox.config import OutboxRelayConfig
 from pragmatic_ddd.ports.configuration import IConfigurationSource
 from pragmatic_ddd_redis.client import RedisConnections
 from pragmatic_ddd_redis.durability import APPEND_ONLY, PROFILES, Confirmation
@@ -29,6 +31,8 @@ _MILLISECOND = dt.timedelta(milliseconds=1)
 _MAX_DURATION = dt.timedelta(minutes=10)
 _MIN_LEASE = dt.timedelta(seconds=1)
 _MIN_TIMEOUT = dt.timedelta(milliseconds=10)
+_DEFAULT_TRIM_AGE = dt.timedelta(days=7)
+_MAX_TRIM_AGE = dt.timedelta(days=3650)
 _GROUP = re.compile(r"[a-zA-Z0-9._-]{1,200}")
 # The deadline does not interrupt a write or a read that is in progress, or a TLS handshake.
 _TIMEOUTS_PER_CALL = 3
@@ -53,6 +57,15 @@ def _group(_: object, attribute: "attrs.Attribute[Any]", value: str | None) -> N
             f"{attribute.name} = {safe_repr(value)}: must be 1 to 200 letters, digits, "
             f"'.', '_' or '-'"
         )
+
+
+def _off_if_none(age: dt.timedelta | Literal[False] | None) -> dt.timedelta | Literal[False]:
+    return False if age is None else age
+
+
+def _age_or_off(config: object, attribute: "attrs.Attribute[Any]", value: object) -> None:
+    if value is not False:
+        between(dt.timedelta(seconds=1), _MAX_TRIM_AGE)(config, attribute, value)
 
 
 @attrs.frozen(kw_only=True)
@@ -89,13 +102,15 @@ class RedisConfig:
             **even if a group has not read them**. By default, all are kept.
         trim_after: The age at which an entry is deleted, if every group has acknowledged it. It
             applies to the streams that the service publishes to and that have a group, and never
-            to dead letters. It does not restrain ``max_length``. By default, all entries are kept.
+            to dead letters. It does not restrain ``max_length``. If it is not set, it is the longer
+            of 7 days and ``outbox.retention``. The value ``off`` (``False`` in Python) keeps all
+            entries.
         largest_body_bytes: Larger events are rejected permanently. A received event is
             dead-lettered if it exceeds both this size and 8 MiB.
         max_attempts: The number of attempts after which an event is dead-lettered.
         retry_backoff_base: The backoff before the second attempt. It doubles after each failure.
         retry_backoff_cap: The maximum backoff. To preserve order, the whole stream waits.
-        delay: The delay for subscribers with ``DELAYED`` delivery. Zero calls them immediately.
+        delay: The delay for subscribers with ``DELAYED`` delivery. They need one above zero.
         lease: The time after which other consumers take over a crashed consumer's streams.
         read_count: The maximum number of entries per read.
         sends_side_by_side: The number of concurrent publish calls outside pipelined batches.
@@ -125,9 +140,11 @@ class RedisConfig:
     max_length: int | None = attrs.field(
         default=None, validator=validators.optional([of_type(int), validators.ge(1)])
     )
-    trim_after: dt.timedelta | None = attrs.field(
-        default=None,
-        validator=validators.optional(between(dt.timedelta(seconds=1), dt.timedelta(days=3650))),
+    trim_after: dt.timedelta | Literal[False] = attrs.field(
+        default=_DEFAULT_TRIM_AGE,
+        converter=_off_if_none,
+        validator=_age_or_off,
+        metadata={MAY_BE_EMPTY: True},
     )
     largest_body_bytes: int = attrs.field(
         default=4 * 1024 * 1024, validator=between(1, 512 * 1024 * 1024)
@@ -177,7 +194,13 @@ class RedisConfig:
         Raises:
             ConfigurationError: A setting is missing or invalid.
         """
-        return bind(cls, source, prefix="redis")
+        config = bind(cls, source, prefix="redis")
+        is_set = config.trim_after is not _DEFAULT_TRIM_AGE  # by identity: the setting may be 7d
+        if is_set or source.get("outbox.retention") is None:
+            return config
+        # A short retention only keeps the outbox small. A restored consumer still needs its events.
+        age = max(_DEFAULT_TRIM_AGE, OutboxRelayConfig.bind(source).retention)
+        return attrs.evolve(config, trim_after=min(age, _MAX_TRIM_AGE))
 
     @property
     def scheme(self) -> str:

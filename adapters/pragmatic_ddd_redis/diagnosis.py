@@ -117,8 +117,8 @@ def _trimming(config: RedisConfig) -> Iterator[Finding]:
             check="topics",
             problem=f"redis.max-length = {config.max_length} deletes events that a group has not "
             f"read yet",
-            fix="unset redis.max-length, and use redis.trim-after, which deletes only the events "
-            "that every group has acknowledged",
+            fix="unset redis.max-length if the stream has a consumer group: redis.trim-after "
+            "deletes only the events that every group has acknowledged",
         )
 
 

@@ -80,8 +80,8 @@ class StreamTrimmer:
         elif stream not in self._failing_streams:
             self._failing_streams.add(stream)
             _logger.warning(
-                "cannot trim stream %s, so it grows: %s; redis.trim-after needs the commands EVAL, "
-                "TIME, XINFO, XLEN, XPENDING and XTRIM",
+                "cannot trim stream %s, so it grows: %s; grant the commands EVAL, TIME, XINFO, "
+                "XLEN, XPENDING and XTRIM, or set redis.trim-after = off",
                 stream,
                 describe(reply),
             )

@@ -34,7 +34,7 @@ def doctor(tmp_path, topic, group):
             settings=settings,
         )
         if reads:
-            app.subscriber("ledger", event_type=OrderPaid, topic=reads)(lambda _: None)
+            app.subscriber("ledger", event_type=OrderPaid, topic=reads, start="now")(lambda _: None)
         app.store.table.metadata.create_all(app.engine)
         return {result.check: result for result in app.run_checks()}
 
@@ -45,19 +45,19 @@ def test_doctor_notes_only_an_own_stream_that_nothing_trims(client, topic, group
     for stream in (topic, f"{topic}-foreign", f"{group}-dead-letter"):
         fill(client, stream)
 
-    result = doctor(reads=f"{topic}-foreign")["topics"]
+    result = doctor({"redis.trim-after": "off"}, reads=f"{topic}-foreign")["topics"]
 
     (note,) = result.notes
     assert f"stream {topic}," in note.problem
-    assert "set redis.trim-after" in note.fix
+    assert "redis.trim-after = off" in note.fix
     assert not result.findings
-    assert not doctor({"redis.trim-after": "7d"})["topics"].notes
-    assert not doctor({"redis.max-length": 100})["topics"].notes
+    assert not doctor()["topics"].notes
+    assert not doctor({"redis.trim-after": "off", "redis.max-length": 100})["topics"].notes
 
 
 def test_doctor_notes_why_trim_after_cannot_trim_a_stream(client, topic, doctor):
     def problem():
-        (note,) = doctor({"redis.trim-after": "7d"})["topics"].notes
+        (note,) = doctor()["topics"].notes
         return note.problem
 
     fill(client, topic, acknowledged_by=None)

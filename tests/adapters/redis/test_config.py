@@ -24,9 +24,27 @@ def test_only_the_url_is_required() -> None:
     assert config.address == "localhost:6379"
     assert config.durability == "append-only"
     assert config.max_length is None
-    assert config.trim_after is None
+    assert config.trim_after == dt.timedelta(days=7)
     assert config.partitions == 1
     assert config.longest_call == 3 * config.send_timeout
+
+
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [
+        ({"outbox.retention": "30d"}, dt.timedelta(days=30)),
+        ({"outbox.retention": "1h"}, dt.timedelta(days=7)),
+        ({"outbox.retention": "36500d"}, dt.timedelta(days=3650)),
+        ({"outbox.retention": "30d", "redis.trim-after": "1h"}, dt.timedelta(hours=1)),
+        ({"outbox.retention": "30d", "redis.trim-after": "off"}, False),
+        ({"outbox.retention": "30d", "redis.trim-after": "7d"}, dt.timedelta(days=7)),
+        ({"outbox.retention": "30d", "redis.trim-after": ""}, dt.timedelta(days=30)),
+    ],
+)
+def test_trimming_follows_a_longer_retention_of_the_outbox(settings, expected):
+    source = MappingConfigurationSource({"redis.url": _URL} | settings)
+
+    assert RedisConfig.bind(source).trim_after == expected
 
 
 def test_every_setting_has_a_key() -> None:

@@ -136,7 +136,7 @@ def test_publishing_stops_if_the_server_restarts_with_weaker_settings(own: Servi
 
 
 def test_a_connection_is_checked_once(own: Service, own_client: "redis.Redis") -> None:
-    with an_event_manager("shop", url=own.url) as manager:
+    with an_event_manager("shop", url=own.url, trim_after=False) as manager:
         manager.publish_stored(a_stored_event())
         own_client.config_resetstat()
         manager.publish_stored(a_stored_event())

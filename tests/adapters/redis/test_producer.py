@@ -34,7 +34,9 @@ _ID_BYTES = len(b"$15\r\n1764527591000-0\r\n")
 
 @pytest.fixture
 def behind_the_gate(gate: TcpGate, topic: str) -> Iterator[RedisStreamsEventManager]:
-    with an_event_manager(topic, url=url_at(gate.port), send_timeout=_SHORT) as manager:
+    # The trimmer would take the open connection, and its replies would count at the gate.
+    settings = {"url": url_at(gate.port), "send_timeout": _SHORT, "trim_after": False}
+    with an_event_manager(topic, **settings) as manager:
         manager.publish_stored(a_stored_event(aggregate_id="first"))
         yield manager
 
@@ -125,7 +127,7 @@ def test_a_rejected_message_does_not_block_the_rest_of_its_batch(
     assert len(entries(client, topic)) == 2
 
 
-def test_a_stream_is_not_trimmed_by_default(
+def test_a_stream_has_no_length_limit_by_default(
     events: RedisStreamsEventManager, client: "redis.Redis", topic: str
 ) -> None:
     for number in range(20):

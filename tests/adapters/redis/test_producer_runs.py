@@ -75,7 +75,7 @@ def test_the_relay_sends_a_hot_aggregate_with_one_command(own, admin):
     run = a_run(200)
     admin.config_resetstat()
 
-    with an_event_manager("shop", url=own.url) as manager:
+    with an_event_manager("shop", url=own.url, trim_after=False) as manager:
         assert relay_all(manager, run).sent == 200
 
     assert stored_ids(admin, "shop") == [message.message_id for message in run]
@@ -120,7 +120,7 @@ def test_the_successors_in_one_call_are_limited_in_size(events):
 
 
 def test_a_lost_reply_confirms_nothing_and_repeats_nothing(gate, client, topic):
-    with an_event_manager(topic, url=url_at(gate.port)) as manager:
+    with an_event_manager(topic, url=url_at(gate.port), trim_after=False) as manager:
         manager.publish_stored(a_stored_event())
         with gate.answering(at_most_bytes=0):
             assert kinds(manager.publish_runs([a_run(3)])) == [[EventUnconfirmedError]]
@@ -155,7 +155,9 @@ def test_a_user_without_eval_publishes_one_event_at_a_time(own, admin, caplog):
     admin.execute_command("ACL", "SETUSER", "adder", "on", ">secret", "~shop*", "+xadd", "+info")
     run = a_run(5)
 
-    with an_event_manager("shop", url=own.url, username="adder", password="secret") as manager:
+    with an_event_manager(
+        "shop", url=own.url, username="adder", password="secret", trim_after=False
+    ) as manager:
         assert relay_all(manager, run).sent == 5
         assert not manager.publishes_runs
 

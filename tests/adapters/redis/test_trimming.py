@@ -56,11 +56,25 @@ def test_publishers_trim_every_partition_of_a_backlog_in_one_round(client, topic
     assert "redis-trimming" not in {thread.name for thread in threading.enumerate()}
 
 
-def test_nothing_is_trimmed_by_default(client, topic, events):
-    fill(client, topic)
+def test_entries_are_kept_for_a_week_by_default(client, topic, events):
+    now = int(time.time())
+    added = [
+        client.xadd(topic, {"data": "x"}, id=f"{(now - hours * 3600) * 1000}-0")
+        for hours in (7 * 24 + 1, 7 * 24 - 1, 1)
+    ]
+    client.xgroup_create(topic, "done", id="$")
     events.publish_stored(a_stored_event())
 
-    assert "redis-trimming" not in {thread.name for thread in threading.enumerate()}
+    eventually(lambda: ids(client, topic)[:2] == added[1:])
+
+
+@pytest.mark.parametrize("off", [False, None])
+def test_trimming_can_be_turned_off(client, topic, off):
+    fill(client, topic)
+    with an_event_manager(topic, trim_after=off) as events:
+        events.publish_stored(a_stored_event())
+        assert "redis-trimming" not in {thread.name for thread in threading.enumerate()}
+
     assert oldest(client, topic) == 1
 
 
