@@ -347,7 +347,7 @@ class KafkaConfig(KafkaSecurity):
         max_attempts: The number of attempts after which an event is dead-lettered.
         retry_backoff_base: The backoff before the second attempt. It doubles after each failure.
         retry_backoff_cap: The maximum backoff. To preserve order, the whole partition waits.
-        delay: The delay for subscribers with ``DELAYED`` delivery. Zero calls them immediately.
+        delay: The delay for subscribers with ``DELAYED`` delivery. They need one above zero.
         session_timeout: The time after which the group removes a crashed consumer.
         max_poll_interval: The rebalance timeout. A partition that must move waits up to 90% of it
             for its running handler, after which its next consumer may repeat the event. It must be

@@ -19,7 +19,7 @@ from pragmatic_ddd.testing.broker import (
     ContractOutbox,
     IBrokerUnderTest,
 )
-from pragmatic_ddd.testing.event_manager import EventManagerContract
+from pragmatic_ddd.testing.event_manager import EventManagerContract, ParcelSent
 from pragmatic_ddd_kafka import KafkaEventManager
 from tests.adapters.kafka.gated_broker import GatedBroker
 from tests.broker_suites.broker_parts import contract_encoding, contract_outbox, contract_serializer
@@ -33,6 +33,7 @@ from tests.support.shops.kafka import (
     topics_of,
     unique,
 )
+from tests.support.waiting import eventually
 
 ATTEMPTS = 3
 DELAY = dt.timedelta(seconds=1)
@@ -159,6 +160,19 @@ class TestKafka(EventManagerContract, BrokerContract, BrokerEngineContract):
     def outbox(self, tmp_path: Path) -> Iterator[ContractOutbox]:
         with contract_outbox(tmp_path) as outbox:
             yield outbox
+
+    def test_an_idle_consumer_is_ready_only_while_it_reaches_the_broker(self, broker) -> None:
+        manager = broker.manager()
+        manager.register_subscriber("desk", ParcelSent, lambda _: None)
+        with broker.outage():
+            manager.start()
+            assert not manager.check_health().is_ready
+        eventually(lambda: manager.check_health().is_ready)
+
+        with broker.outage():
+            eventually(lambda: not manager.check_health().is_ready)
+            assert manager.check_health().is_live
+        eventually(lambda: manager.check_health().is_ready)
 
 
 def test_manager_implements_the_event_manager_port() -> None:
