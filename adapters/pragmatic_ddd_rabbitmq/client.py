@@ -16,7 +16,6 @@ from typing import Final, Self
 import attrs
 from amqp.exceptions import AMQPError
 
-from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_rabbitmq.broker_address import BrokerAddress
 from pragmatic_ddd_rabbitmq.config import RabbitMqConfig
@@ -28,8 +27,6 @@ from pragmatic_ddd_rabbitmq.errors import (
     link_lost,
 )
 from pragmatic_ddd_rabbitmq.transport import AmqpChannel, AmqpConnection, FrameTransport
-
-_misuse = MisuseLog(__name__)
 
 _LOGIN_CODES: Final = (ACCESS_REFUSED, NOT_ALLOWED)
 
@@ -233,12 +230,6 @@ class Connector:
         Raises:
             ConfigurationError: A file for TLS cannot be read.
         """
-        plain = [str(address) for address in config.addresses if not address.is_encrypted]
-        if plain and (config.tls_ca_file or config.tls_certificate_file):
-            _misuse.always("unencrypted-connection").warn(
-                "rabbitmq.tls-* is set, but connections to %s are not encrypted; use amqps://",
-                ", ".join(plain),
-            )
         return cls(
             addresses=config.addresses,
             name=config.connection_name,

@@ -7,7 +7,6 @@ from typing import ClassVar
 
 import attrs
 
-from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.consumer.engine import ConsumerEngine
 from pragmatic_ddd.application.diagnosis import Finding
 from pragmatic_ddd.application.events import EVERYBODY, Addressee
@@ -47,8 +46,6 @@ from pragmatic_ddd_rabbitmq.topology import (
 from pragmatic_ddd_rabbitmq.transport import AmqpChannel
 from pragmatic_ddd_rabbitmq.unbinding import unbind
 from pragmatic_ddd_rabbitmq.unroutable import UnroutableEvents
-
-_misuse = MisuseLog(__name__)
 
 
 @attrs.define(eq=False)
@@ -164,6 +161,17 @@ class RabbitMqEventManager(ConfiguredEventManager, Unsubscribes):
         """
         self._expected = frozenset(event_types)
 
+    def check_topics_of_consumer(self, topics: Collection[str]) -> None:
+        """Raise ``ConfigurationError`` if a topic has the name of one of the group's exchanges.
+
+        :meta private:
+        """
+        group = self.config.consumer_group
+        if group is None or self.config.topology is not TopologyMode.DECLARE:
+            return
+        if clashes := self.config.topology_of(group).name_clashes(topics):
+            raise ConfigurationError([f"{clash}; {NAME_CLASH_FIX}" for clash in clashes])
+
     def _unsubscribe_from(self, topic: str, names: Collection[str], *, is_unused: bool) -> None:
         del is_unused
         unbind(self.config, [Binding(topic, name) for name in names])
@@ -207,7 +215,11 @@ class RabbitMqEventManager(ConfiguredEventManager, Unsubscribes):
     def _outgoing(
         self, message: OutboxMessage, exchange: str, addressee: Addressee
     ) -> OutgoingMessage:
-        """Build the AMQP message, or raise ``EventRejectedError`` if it is too large."""
+        """Build the AMQP message, or raise ``EventPublishError`` if it cannot be sent."""
+        is_own_exchange = exchange == self.config.consumer_group and exchange in self._own_exchanges
+        if is_own_exchange and self.config.topology is TopologyMode.DECLARE:
+            reason = f"no other group could receive it from this group's exchange; {NAME_CLASH_FIX}"
+            raise EventPublishError(message.message_id, exchange, reason)
         size = len(body_of(message))
         if size > self.config.largest_body_bytes:
             raise EventRejectedError(
@@ -257,24 +269,13 @@ class RabbitMqEventManager(ConfiguredEventManager, Unsubscribes):
 
     def _prepare_exchange(self, channel: AmqpChannel, exchange: str) -> None:
         """Declare a topic exchange. The consumer declares the group's own exchanges."""
-        if self.config.topology is not TopologyMode.DECLARE:
-            return
-        if exchange not in self._own_exchanges:
+        if self.config.topology is TopologyMode.DECLARE and exchange not in self._own_exchanges:
             declare_topic_exchange(channel, exchange)
-        elif exchange == self.config.consumer_group:
-            _misuse.always("topic-named-as-group").warn(
-                "topic %s is the exchange of this consumer group, so no other group can subscribe "
-                "to its events; %s",
-                exchange,
-                NAME_CLASH_FIX,
-            )
 
     def _consume(self, connector: Connector, publisher: ConfirmingPublisher, group: str) -> None:
         """Start the consumer, or raise ``ConfigurationError`` or ``RabbitMqStartError``."""
         topology = self.config.topology_of(group, self._bindings())
-        clashes = topology.name_clashes(binding.exchange for binding in topology.bindings)
-        if clashes and self.config.topology is TopologyMode.DECLARE:
-            raise ConfigurationError([f"{clash}; {NAME_CLASH_FIX}" for clash in clashes])
+        self.check_topics_of_consumer({binding.exchange for binding in topology.bindings})
         self._own_exchanges = topology.own_exchanges
         copies = None
         if topology.delayed is not None:

@@ -13,6 +13,7 @@ from pragmatic_ddd_rabbitmq import RabbitMqConfig, TopologyMode
 from pragmatic_ddd_rabbitmq.client import Connector
 
 _URL = "amqp://shop:topsecret@rabbit:5672/shop"
+_TLS_URL = "amqps://shop:topsecret@rabbit:5671/shop"
 
 
 def bound(**settings: str) -> RabbitMqConfig:
@@ -22,7 +23,7 @@ def bound(**settings: str) -> RabbitMqConfig:
 
 def test_every_key_is_read() -> None:
     config = bound(
-        url=_URL,
+        url=_TLS_URL,
         tls_ca_file="/etc/ssl/ca.pem",
         tls_certificate_file="/etc/ssl/shop.pem",
         tls_key_file="/etc/ssl/shop.key",
@@ -46,7 +47,7 @@ def test_every_key_is_read() -> None:
     )
 
     assert config == RabbitMqConfig(
-        url=_URL,
+        url=_TLS_URL,
         tls_ca_file=Path("/etc/ssl/ca.pem"),
         tls_certificate_file=Path("/etc/ssl/shop.pem"),
         tls_key_file=Path("/etc/ssl/shop.key"),
@@ -68,7 +69,7 @@ def test_every_key_is_read() -> None:
         largest_body_bytes=1000,
         shutdown_timeout=dt.timedelta(seconds=20),
     )
-    assert [str(address) for address in config.addresses] == ["amqp://rabbit:5672/shop"]
+    assert [str(address) for address in config.addresses] == ["amqps://rabbit:5671/shop"]
     assert config.heartbeat_seconds == 20
 
 
@@ -131,6 +132,14 @@ def test_the_total_backoff_must_stay_below_the_consumer_timeout() -> None:
 def test_a_key_needs_its_certificate() -> None:
     with pytest.raises(ValueError, match="tls_certificate_file"):
         RabbitMqConfig(url="amqps://rabbit", tls_key_file=Path("shop.key"))
+
+
+@pytest.mark.parametrize("field", ["tls_ca_file", "tls_certificate_file"])
+def test_a_tls_file_needs_an_encrypted_address(field):
+    with pytest.raises(ConfigurationError, match="would not be encrypted: use amqps://") as caught:
+        bound(url=_URL, **{field: "shop.pem"})
+
+    assert "topsecret" not in str(caught.value)
 
 
 @pytest.mark.parametrize("field", ["tls_ca_file", "tls_certificate_file"])

@@ -2,7 +2,7 @@
 
 import pytest
 
-from pragmatic_ddd.errors import ConfigurationError
+from pragmatic_ddd.errors import ConfigurationError, EventPublishError
 from pragmatic_ddd_rabbitmq import RabbitMqStartError, TopologyMode
 from tests.adapters.rabbitmq.application import an_application, record
 from tests.support.shops.events import OrderPaid
@@ -43,11 +43,12 @@ def test_a_clash_with_the_topic_of_another_service_does_not_advise_deleting_it(s
     assert "rename the consumer group" in finding.fix
 
 
-def test_publishing_to_the_exchange_of_the_own_group_logs_a_warning(space, caplog):
-    with a_consumer(space.exchange, space.group) as manager:
+def test_publishing_to_the_exchange_of_the_own_group_fails(space):
+    with (
+        a_consumer(space.exchange, space.group) as manager,
+        pytest.raises(EventPublishError, match="no other group could receive it"),
+    ):
         manager.publish_to(space.group, a_stored_event(event_type="shop.order.placed"))
-
-    assert "no other group can subscribe" in caplog.text
 
 
 def test_a_publisher_without_subscribers_may_use_the_name(space):
@@ -95,3 +96,24 @@ def test_doctor_reports_the_clash_of_an_application_with_subscribers(space, tmp_
         (finding,) = [finding for result in app.run_checks() for finding in result.findings]
 
     assert "rename the consumer group" in finding.fix
+
+
+def test_a_consuming_service_that_is_named_like_its_topic_does_not_start(space, tmp_path):
+    with an_application(space, tmp_path, topic=space.group) as app:
+        app.subscriber("packing", event_type=OrderPaid, topic=space.exchange)(lambda _: None)
+        (finding,) = [finding for result in app.run_checks() for finding in result.findings]
+
+        with pytest.raises(ConfigurationError, match=finding.problem), app:
+            pass
+
+    assert finding.severity == "error"
+
+
+def test_a_service_with_only_subscribers_of_its_own_events_may_use_the_name(space, tmp_path):
+    handled = []
+    with an_application(space, tmp_path, group=space.exchange) as app:
+        app.subscriber("packing", event_type=OrderPaid)(handled.append)
+        with app:
+            record(app, an_order_paid())
+            eventually(lambda: handled)
+            assert not [finding for result in app.run_checks() for finding in result.findings]

@@ -125,8 +125,3 @@ def test_a_broker_without_tls_is_unavailable(space: Space, server: tuple[str, in
         pytest.raises(BrokerUnavailableError),
     ):
         events.publish_stored(a_stored_event())
-
-
-def test_tls_files_with_an_unencrypted_address_are_reported(of_broker, caplog):
-    with an_event_manager("unused", tls_ca_file=of_broker.certificate):
-        assert "not encrypted; use amqps://" in caplog.text
