@@ -17,7 +17,7 @@ import datetime as dt
 import math
 import os
 import time
-from collections import defaultdict, deque
+from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
@@ -85,10 +85,7 @@ class _Session:
 
     def send(self, runs: Sequence[Sequence[OutgoingMessage]], started_at: float) -> list[Results]:
         timeout = self.client.timeout_seconds
-        aggregate_ids: defaultdict[str, set[str]] = defaultdict(set)
-        for run in runs:
-            aggregate_ids[run[0].topic].add(run[0].sharding_key)
-        routes = self.routes.of(aggregate_ids, started_at + timeout)
+        routes = self.routes.of({run[0].topic for run in runs}, started_at + timeout)
         deadline = timeout + min(
             time.monotonic() + _RESPONSE_MARGIN_SECONDS, started_at + _ROUTE_ALLOWANCE_SECONDS
         )

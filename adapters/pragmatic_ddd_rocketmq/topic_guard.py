@@ -8,11 +8,8 @@ The guard needs ``SqlAlchemyOutboxStore``. It misses a topic whose receipts are 
 among the latest, and messages that bypass the outbox, such as broadcasts.
 """
 
-from collections.abc import Collection
-
 import attrs
 
-from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.outbox.sending.send_context import SendContext, current_send
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports.events import Receipt
@@ -21,10 +18,6 @@ from pragmatic_ddd_rocketmq.messages import OutgoingMessage
 from pragmatic_ddd_rocketmq.producer import SendReceipt
 from pragmatic_ddd_rocketmq.topology import reject_unread_queue
 from pragmatic_ddd_rocketmq_remoting.client import Client, RemotingError, UnknownTopicError
-
-_misuse = MisuseLog(__name__)
-
-_MAX_WAIT_SECONDS = 600.0  # the broker may have been replaced, and never return
 
 
 def receipt_of(receipt: SendReceipt, topic: str) -> Receipt:
@@ -38,12 +31,9 @@ class TopicGuard:
 
     # Remembered, because other topics' receipts displace the evidence during the outage.
     _used_topics: set[str] = attrs.field(factory=set, init=False)
-    _misuse: MisuseLog = attrs.field(factory=_misuse.scoped, init=False, repr=False)
 
-    def objection(
-        self, topic: str, aggregate_ids: Collection[str], send: SendContext
-    ) -> NoRouteError | None:
-        """Return why the events of these aggregates must wait, or ``None`` to send them."""
+    def objection(self, topic: str, send: SendContext) -> NoRouteError | None:
+        """Return why the topic's events must wait, or ``None`` to send them."""
         if topic not in self._used_topics:
             try:
                 latest_topics = send.latest_topics("rocketmq")
@@ -55,18 +45,10 @@ class TopicGuard:
             if topic not in latest_topics:
                 return None
             self._used_topics.add(topic)
-        if send.waited_seconds(aggregate_ids) < _MAX_WAIT_SECONDS:
-            return NoRouteError(
-                f"topic {topic} has received events before, but no running broker has it: start "
-                "its broker, or run `pragmatic-ddd topics create` if that broker was replaced"
-            )
-        self._misuse.once("topic-created-again", topic, every=_MAX_WAIT_SECONDS).warn(
-            "topic %s has no route, and an event has waited ten minutes, so a broker with "
-            "autoCreateTopicEnable may now create it again. New events can overtake those on its "
-            "previous broker: if that broker returns, move the topic to one broker, or pin it",
-            topic,
+        return NoRouteError(
+            f"topic {topic} has received events before, but no running broker has it: start "
+            "its broker, or run `pragmatic-ddd topics create` if that broker was replaced"
         )
-        return None
 
 
 @attrs.define(eq=False)
@@ -90,7 +72,7 @@ class NativeTopicGuard:
         if topic in self.confirmed_topics or (send := current_send.get()) is None:
             return
         if self._is_missing(message):
-            objection = self._guard.objection(topic, [message.sharding_key], send)
+            objection = self._guard.objection(topic, send)
             # The receipt may be that of another thread, which has just created the topic.
             if objection is not None and topic not in self.confirmed_topics:
                 raise objection

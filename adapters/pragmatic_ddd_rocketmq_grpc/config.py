@@ -84,8 +84,8 @@ class RocketMqGrpcConfig:
         reconsume_backoff_base: The backoff before the first retry. It doubles after each failure.
         reconsume_backoff_cap: The maximum backoff. To preserve order, the whole queue waits.
         consumer_threads: The number of queues whose events are handled concurrently.
-        delay: The delay for subscribers with ``DELAYED`` delivery, at most one day. Zero calls
-            them immediately.
+        delay: The delay for subscribers with ``DELAYED`` delivery, at most one day. They need one
+            above zero.
         delay_topic: The topic of type DELAY for delayed copies. If it is not set, it is
             ``<group>-delay``.
         shutdown_timeout: How long ``shutdown`` waits for running handlers.

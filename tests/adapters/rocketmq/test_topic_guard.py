@@ -5,6 +5,7 @@ import datetime as dt
 import pytest
 
 from pragmatic_ddd.application.outbox import EagerOutboxPublisher, OutboxRelay, OutboxRelayConfig
+from pragmatic_ddd.application.topic_setup import TopicOptions
 from pragmatic_ddd.ports import Delivered, OutboxStatus
 from tests.services.rocketmq_cluster import disposable_cluster
 from tests.support.databases import (
@@ -15,7 +16,6 @@ from tests.support.databases import (
 )
 from tests.support.shops.rocketmq import a_stored_event, an_event_manager, unique
 from tests.support.waiting import eventually
-from tests.support.warning_codes import warning_codes
 
 pytestmark = pytest.mark.service("rocketmq")
 
@@ -69,22 +69,20 @@ def try_to_send(store, manager):
     ],
     indirect=True,
 )
-def test_a_used_topic_is_created_again_only_after_ten_minutes(outbox, sender, caplog):
+def test_a_used_topic_is_created_again_only_by_an_operator(outbox, sender, caplog):
     topic = unique("replaced")
     store = outbox.store()
     record_receipts(store, f"C0A8 at offset 7 on {topic}")
     message = store_event(store).message
 
     with an_event_manager(topic, sender=sender) as manager:
-        outbox.pass_time(dt.timedelta(minutes=8))
+        outbox.pass_time(dt.timedelta(days=1))
         assert not try_to_send(store, manager)
         assert _ADVICE in caplog.text
         assert store.find(message.message_id).attempts == 0
 
-        outbox.pass_time(dt.timedelta(minutes=2))
+        manager.create_topics([topic], TopicOptions())
         eventually(lambda: try_to_send(store, manager))
-
-    assert warning_codes(caplog).count("topic-created-again") == 1
 
 
 def test_a_new_topic_is_created_at_once(outbox, sender, caplog):
@@ -99,7 +97,6 @@ def test_a_new_topic_is_created_at_once(outbox, sender, caplog):
             eventually(lambda: try_to_send(store, manager))
 
     assert _ADVICE not in caplog.text
-    assert "topic-created-again" not in warning_codes(caplog)
 
 
 def test_the_eager_publisher_waits_too_and_later_receipts_do_not_end_the_wait(outbox, sender):

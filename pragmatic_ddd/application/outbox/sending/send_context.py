@@ -3,7 +3,6 @@
 It is passed in a context variable, so it also reaches an event manager behind a wrapper.
 """
 
-import time
 from collections.abc import Callable, Collection, Sequence
 from contextvars import ContextVar
 
@@ -39,16 +38,6 @@ class SendContext:
         """
         internals = internals_of(self.store)
         return () if internals is None else internals.latest_topics(broker)
-
-    def waited_seconds(self, aggregate_ids: Collection[str]) -> float:
-        """Return the age of the oldest message that the call sends for these aggregates."""
-        now = time.monotonic()
-        ages = [
-            now - head.stored_at
-            for head in self.heads
-            if head.stored_at is not None and head.message.aggregate_id in aggregate_ids
-        ]
-        return max(ages, default=0.0)
 
     def lease_seconds(self) -> float:
         """Return the time until the first lease expires."""

@@ -6,8 +6,7 @@ import pytest
 
 from pragmatic_ddd.application.message_context import current_attempt
 from pragmatic_ddd.application.outbox import EagerOutboxPublisher, OutboxRelay, OutboxRelayConfig
-from pragmatic_ddd.application.outbox.sending.send_context import SendContext, current_send
-from pragmatic_ddd.ports import ClaimedMessage
+from pragmatic_ddd.application.outbox.sending.send_context import current_send
 from pragmatic_ddd.testing.clock import SettableClock
 from pragmatic_ddd.testing.faults import ScriptedPublisher, fails
 from pragmatic_ddd_local import InMemoryOutboxStore
@@ -109,9 +108,3 @@ def test_a_subscriber_in_the_process_sees_a_retry_as_its_second_attempt():
     relay.run_once()
 
     assert observed == [2]
-
-
-def test_a_message_of_unknown_age_has_not_waited():
-    claimed = ClaimedMessage(id=1, message=PAID, claim_token="token", deadline=90)
-
-    assert SendContext(None, [claimed], stopped_clock).waited_seconds(["o1"]) == 0
