@@ -51,7 +51,7 @@ from pragmatic_ddd_cdc.properties import (
     history_topic,
     source_properties,
 )
-from pragmatic_ddd_cdc.read_back import DENIED, UNVERIFIED, Routes
+from pragmatic_ddd_cdc.read_back import UNVERIFIED, Routes, denial
 from pragmatic_ddd_cdc.redaction import masked
 from pragmatic_ddd_cdc.rest_api import (
     FAILED,
@@ -65,7 +65,7 @@ from pragmatic_ddd_cdc.rest_api import (
 from pragmatic_ddd_cdc.rounds import Rounds
 from pragmatic_ddd_cdc.service_confirmation import ServiceConfirmation
 from pragmatic_ddd_cdc.stalls import KEEP_ALIVE, reconnects_itself
-from pragmatic_ddd_cdc.topic_reader import TopicReader, remedy_for
+from pragmatic_ddd_cdc.topic_reader import TopicReader
 from pragmatic_ddd_cdc.transaction_log import APPLY, ITransactionLog, LogState, listed
 from pragmatic_ddd_cdc.transforms import routed_topic, transform_properties
 from pragmatic_ddd_kafka import KafkaConfig, KafkaStartError, checked_topic
@@ -644,7 +644,7 @@ class CdcConnector:
         with contextlib.closing(self._new_reader()) as reader:
             denied = reader.denied_among(routes.topics)
         if denied:
-            yield warning(DENIED, remedy_for(denied))
+            yield denial(denied)
 
     def _user_problems(self) -> Iterator[Problem]:
         return self._log.user_problems(self._properties["database.user"])

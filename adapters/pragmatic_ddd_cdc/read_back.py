@@ -19,26 +19,24 @@ import contextlib
 import datetime as dt
 import math
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 import attrs
 
 from pragmatic_ddd._loggers import get_logger
-from pragmatic_ddd._misuse import MisuseLog
+from pragmatic_ddd.application.diagnosis import Problem
 from pragmatic_ddd.application.metrics import report_skipped
 from pragmatic_ddd.ports import IEventMetrics
 from pragmatic_ddd_cdc.topic_reader import Offsets, ReadDeniedError, TopicReader, remedy_for
 from pragmatic_ddd_cdc.transaction_log import listed
-from pragmatic_ddd_cdc.transforms import routed_topic, routes_of
+from pragmatic_ddd_cdc.transforms import routes_of
 from pragmatic_ddd_sqlalchemy.store.cdc import CdcRows, WaitingRow
 
 _logger = get_logger(__name__)
-_misuse = MisuseLog(__name__)
 
 UNVERIFIED = (
     "events are confirmed by the connector's offset alone, so one that it skips would be lost"
 )
-DENIED = f"some topics cannot be read back from Kafka; their {UNVERIFIED}"
 
 # Records are dated by Connect's or Kafka's clock, and rows by the database's.
 _USUAL_SKEW = dt.timedelta(seconds=5)
@@ -46,9 +44,16 @@ _MAX_SKEW = dt.timedelta(minutes=10)
 # No topic that consumers rely on deletes its records sooner.
 _MIN_RETENTION = dt.timedelta(hours=1)
 _READ_SECONDS = 5.0
-_RETRY_SECONDS = 60.0
 _LOG_EVERY_SECONDS = 60.0
 _SAMPLE_SIZE = 100
+
+
+def denial(topics: Collection[str]) -> Problem:
+    """Return the problem of a process that may not read these topics."""
+    return Problem(
+        "some topics cannot be read back from Kafka, so no event is confirmed",
+        f"{remedy_for(topics)}; or set cdc.read-back = false, with which {UNVERIFIED}",
+    )
 
 
 @attrs.frozen
@@ -74,17 +79,14 @@ class ReadBack:
     _positions: Offsets = attrs.field(factory=dict, init=False)
     # It keeps the topics of former routes, which may have the records of waiting rows.
     _readable: set[str] = attrs.field(factory=set, init=False)
-    _denied: set[str] = attrs.field(factory=set, init=False)
-    _reported: set[str] = attrs.field(factory=set, init=False)
-    _checked_at: float = attrs.field(default=-math.inf, init=False)
     _behind_since: float | None = attrs.field(default=None, init=False)
     _suspects: Sequence[WaitingRow] = attrs.field(default=(), init=False)
     _expired: set[int] = attrs.field(factory=set, init=False)
     _resent: Sequence[str] = attrs.field(default=(), init=False)
     _logged_at: float = attrs.field(default=-math.inf, init=False)
 
-    def confirm(self, routes: Routes, passed: Callable[[], Sequence[int]]) -> int | None:
-        """Run one round. Return the number of confirmed rows, or ``None`` if no topic is readable.
+    def confirm(self, routes: Routes, passed: Callable[[], Sequence[int]]) -> int:
+        """Run one round, and return the number of confirmed rows.
 
         Args:
             routes: Where the connector sends rows.
@@ -92,17 +94,13 @@ class ReadBack:
                 called only if the topics have been read to their end.
 
         Raises:
-            CdcError: Kafka failed.
+            CdcError: Kafka failed, or this process may not read a topic.
         """
         self._check_permissions(routes.topics)
-        if routes.topics <= self._denied:
-            self._positions, self._suspects = {}, ()
-            return None
         try:
-            return self._round(routes, passed)
+            return self._round(passed)
         except ReadDeniedError:
-            self._denied |= self._readable
-            self._readable, self._checked_at = set(), -math.inf
+            self._readable = set()
             raise
 
     def forget(self) -> None:
@@ -110,20 +108,15 @@ class ReadBack:
         self._suspects = ()
 
     def _check_permissions(self, topics: set[str]) -> None:
-        is_due = time.monotonic() >= self._checked_at + _RETRY_SECONDS
-        unknown = topics - self._readable - (set() if is_due else self._denied)
+        unknown = topics - self._readable
         if not unknown:
             return
         denied = self.reader.denied_among(unknown)
         self._readable |= unknown - denied
-        self._denied, self._checked_at = (self._denied | denied) - self._readable, time.monotonic()
-        if denied - self._reported:
-            _misuse.always("missing-permission").warn("%s: %s", DENIED, remedy_for(denied))
-        if granted := self._reported - self._denied:
-            _logger.info("events are now read back from %s", listed(sorted(granted)))
-        self._reported = self._denied & topics
+        if denied:
+            raise ReadDeniedError(str(denial(denied)))
 
-    def _round(self, routes: Routes, passed: Callable[[], Sequence[int]]) -> int:
+    def _round(self, passed: Callable[[], Sequence[int]]) -> int:
         ends = self.reader.ends(self._readable)
         oldest = self.rows.waiting(self.rows.waiting_ids(limit=1))
         if not oldest:  # read after the ends, so no record before them is needed
@@ -147,10 +140,8 @@ class ReadBack:
             self._resend_suspects(ends)
             return count
         rows = self.rows.waiting(passed())
-        types = {row.event_type for row in rows}
-        unreadable = {kind for kind in types if routed_topic(routes.actual, kind) in self._denied}
         # The connector ignores updates, so it has not skipped a requeued row, which this inserts.
-        trusted = {row.id for row in rows if row.is_requeued or row.event_type in unreadable}
+        trusted = {row.id for row in rows if row.is_requeued}
         count += self.rows.confirm(sorted(trusted))
         self._suspect([row for row in rows if row.id not in trusted], ends)
         return count

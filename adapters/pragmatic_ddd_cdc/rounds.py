@@ -65,7 +65,7 @@ class Rounds:
             rows = rows.storing_with(own_work)
         self._confirmations.rows = rows
         self._read_back.rows = rows
-        count, properties = None, routes.actual
+        properties = routes.actual
 
         def passed() -> list[int]:
             ids = self._confirmations.passed(state, sent)
@@ -73,11 +73,8 @@ class Rounds:
                 return ids
             return DroppedRows(rows, own_work).remove_from(ids, published_names(properties))
 
-        if self.api.settings.read_back:
-            count = self._read_back.confirm(routes, passed)
-        can_read = count is not None
-        if count is None:
-            count = rows.confirm(passed())
+        can_read = self.api.settings.read_back
+        count = self._read_back.confirm(routes, passed) if can_read else rows.confirm(passed())
         first_waiting = self._confirmations.remember(log, state)
         if state.is_shared and not state.is_unread and routes_heartbeats(properties):
             self._heartbeat.beat(log.table, is_awaited=first_waiting is not None)

@@ -387,20 +387,18 @@ def test_rows_that_a_publication_left_out_for_a_while_are_sent_again(outbox):
 
 
 @on_postgresql
-def test_without_read_permission_the_offset_confirms_and_doctor_warns(outbox, caplog):
+def test_without_read_permission_nothing_is_confirmed_and_doctor_fails(outbox):
     outbox.start()
-    assert not any("offset alone" in finding.problem for finding in outbox.cdc.diagnose())
+    assert not any("read back" in finding.problem for finding in outbox.cdc.diagnose())
     user = as_user("restricted", "restricted", at=servers.kafka_sasl_bootstrap())
     outbox.cdc = outbox.connector(kafka=a_config(**user))
     outbox.add("1")
 
-    outbox.confirm_all()
+    outbox.wait_for_rejection("cannot be read back")
 
-    assert outbox.sent_ids() == ["1"]
-    assert caplog.text.count("offset alone") == 1
-    (finding,) = [finding for finding in outbox.cdc.diagnose() if "offset alone" in finding.problem]
-    assert finding.severity == "warning"
-    assert finding.fix.endswith(f"Read on {outbox.name}, {outbox.name}.out")
+    (finding,) = [finding for finding in outbox.cdc.diagnose() if "read back" in finding.problem]
+    assert finding.severity == "error"
+    assert f"Read on {outbox.name}, {outbox.name}.out;" in finding.fix
 
 
 def test_apply_and_doctor_warn_about_the_known_causes_of_skips(

@@ -266,40 +266,25 @@ def test_nothing_is_confirmed_or_resent_while_kafka_is_unreachable(stage, monkey
 
 
 @on_one_server
-def test_read_on_the_topics_is_the_only_permission_and_its_lack_is_logged_once(
-    stage, caplog, monkeypatch
-):
-    monkeypatch.setattr(read_back, "_RETRY_SECONDS", 0)
+def test_nothing_is_confirmed_until_every_topic_may_be_read(stage):
     stage.restart(**as_user("restricted", "restricted", at=servers.kafka_sasl_bootstrap()))
-    assert stage.rounds() == [None]
-    allow(AclOperation.WRITE, *stage.topics[:2])
-    assert stage.rounds(2) == [None, None]  # although there is nothing to read
-    (warning,) = [
-        record for record in caplog.records if record.name == "pragmatic_ddd.cdc.read_back"
-    ]
-    assert "offset alone" in warning.getMessage()
-    assert "Read on " in warning.getMessage()
+    allow(AclOperation.READ, stage.topics[0])
+    allow(AclOperation.WRITE, stage.topics[1])
+    stage.add("skipped", event_type=SHIPPED)
 
-    stage.add("1")
-    stage.send("1")
+    with pytest.raises(CdcError, match=f"Read on .*{stage.topics[1]}.*cdc.read-back = false"):
+        stage.rounds(passed=True)
+    assert stage.waiting() == ["skipped"]
+
+    stage.send("skipped", topic=1)
     allow(AclOperation.READ, *stage.topics)
 
-    eventually(lambda: stage.rounds() == [1])
+    def is_confirmed():
+        with contextlib.suppress(CdcError):  # until the broker has applied the permission
+            stage.rounds()
+        return not stage.waiting()
 
-
-@on_one_server
-def test_the_offset_confirms_only_the_rows_of_an_unreadable_topic(stage, caplog):
-    allow(AclOperation.READ, stage.topics[0])
-    stage.restart(**as_user("restricted", "restricted", at=servers.kafka_sasl_bootstrap()))
-    eventually(lambda: not stage.process.reader.denied_among(stage.topics[:1]))
-    stage.add("readable")
-    stage.add("unreadable", event_type=SHIPPED)
-
-    assert stage.rounds() == [0]
-    assert stage.rounds(2, passed=True) == [1, 0]
-
-    assert (stage.waiting(), stage.skipped()) == (["readable"], 1)
-    assert f"Read on {stage.topics[2]}, {stage.topics[1]}\n" in caplog.text
+    eventually(is_confirmed)
 
 
 @needs_fork
