@@ -98,9 +98,9 @@ def test_a_null_id_from_java_is_rejected():
         read(JavaBroadcastFormat(Sparse), broadcast)
 
 
-def test_a_cloud_event_with_a_null_id_is_logged(caplog):
+def test_a_cloud_event_with_a_null_id_is_rejected():
     attributes = {"specversion": "1.0", "id": "undefined", "type": "paid", "subject": "a"}
 
-    received_event(attributes, b"{}", where="offset 7")
-
-    assert "offset 7: the id 'undefined'" in caplog.text
+    with pytest.raises(EventDeserializationError, match="expected a unique id, got 'undefined'"):
+        received_event(attributes, b"{}", where="offset 7")
+    assert received_event(attributes | {"id": "undefined-7"}, b"{}", where="offset 8")
