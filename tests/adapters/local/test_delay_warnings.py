@@ -5,6 +5,7 @@ import datetime as dt
 import pytest
 
 from pragmatic_ddd.application.configuration import MappingConfigurationSource
+from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports import Delivery
 from pragmatic_ddd_kafka import KafkaConfig, KafkaEventManager
 from pragmatic_ddd_local import (
@@ -85,16 +86,15 @@ def test_each_broker_names_its_own_setting(manager_class, config_class, key, val
 
 
 @pytest.mark.service("redis")
-@pytest.mark.parametrize(("settings", "expected"), [({}, 1), ({"delay": HALF_AN_HOUR}, 0)])
-def test_a_broker_without_a_delay_warns_once_at_the_start(settings, expected, caplog):
+def test_a_broker_needs_its_delay_to_start(caplog):
     name = unique("delays")
 
-    with subscribed(an_event_manager(name, consumer_group=name, **settings)):
-        logged = warnings(caplog)
+    with pytest.raises(ConfigurationError, match=r"'cancel-unpaid' .* set redis\.delay"):
+        subscribed(an_event_manager(name, consumer_group=name)).start()
+    with subscribed(an_event_manager(name, consumer_group=name, delay=HALF_AN_HOUR)):
+        assert not warnings(caplog)
     with a_client() as client:
         forget(client, name)
-
-    assert ["set redis.delay" in message for message in logged] == [True] * expected
 
 
 def test_the_shutdown_logs_each_call_that_it_runs_early(caplog):

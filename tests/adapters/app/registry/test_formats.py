@@ -265,11 +265,21 @@ def test_an_addressed_copy_can_exclude_the_dependents(receive_as):
 
 def test_a_name_in_receive_as_without_a_subscriber_or_a_copy_is_reported(application):
     java = JavaFormat({"Paid": Paid}, send_to={Paid: "a"}, receive_as={Paid: ["a", "b"]})
-    app = application({"t": java}, broker=None)
-    app.subscriber("b", event_type=Paid)(lambda _: None)
-    findings = str(app.diagnose())
-    assert "'a' for Paid, but no subscriber handles its copies" in findings
-    assert "'b' for Paid, but this service sends it no copy" in findings
+    app = application({"t": java})
+    app.subscriber("b", event_type=Paid, ordered=False)(lambda _: None)
+    assert severities(app, "'a' for Paid, but no subscriber handles its copies") == ["error"]
+    assert severities(app, "'b' for Paid, but this service sends it no copy") == ["warning"]
+    with pytest.raises(ConfigurationError, match="'a' for Paid"), app:
+        pass
+
+    worker = application({"t": java}, settings={"durable.served-elsewhere": "a"})
+    worker.subscriber("b", event_type=Paid, ordered=False)(lambda _: None)
+    assert not severities(worker, "'a' for Paid")
+
+
+def severities(app, text):
+    findings = [found for result in app.run_checks(skip=["broker"]) for found in result.findings]
+    return [finding.severity for finding in findings if text in finding.problem]
 
 
 def test_an_event_cannot_be_sent_to_two_java_topics(application):
@@ -278,11 +288,11 @@ def test_an_event_cannot_be_sent_to_two_java_topics(application):
         application({"t": JAVA, "mail": JavaFormat({"Paid": Paid}, send_to={Paid: "notify"})})
 
 
-def test_a_subscriber_of_events_for_java_is_warned_of_their_order(application, caplog):
-    app = application({"t": JAVA}, broker=None, topic=None)
+def test_an_ordered_subscriber_of_events_for_java_is_rejected(application):
+    app = application({"t": JAVA})
     app.subscriber("s", event_type=Paid)(lambda _: None)
-    with app:
-        assert "Java topic t, which can reorder them" in caplog.text
+    with pytest.raises(ConfigurationError, match="Java topic t, which can reorder them"), app:
+        pass
 
 
 @pytest.mark.parametrize(
