@@ -19,6 +19,7 @@ from pragmatic_ddd_app.handlers.delivery_transaction import Deliveries, Events
 from pragmatic_ddd_app.wiring.outbox import Wiring
 from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
 from pragmatic_ddd_sqlalchemy.read_models.definition import ReadModel
+from pragmatic_ddd_sqlalchemy.read_models.emptying import IS_EMPTYING
 from pragmatic_ddd_sqlalchemy.read_models.table_names import TableName
 from pragmatic_ddd_sqlalchemy.session.structure.children import registry_mappers
 
@@ -148,8 +149,10 @@ def _check_statement(
     execution_options: Mapping[str, object],
 ) -> None:
     running = _running.get()
+    if running is None or IS_EMPTYING in execution_options:
+        return
     table = statement.table if isinstance(statement, sa.UpdateBase) else None
-    if running is not None and isinstance(table, sa.TableClause):
+    if isinstance(table, sa.TableClause):
         ownership, subscriber = running
         ownership.check_write(subscriber, TableName.of(table, execution_options), connection)
 

@@ -13,6 +13,8 @@ LISTING_ADVICE = (
     "list a table in tables=[...] only if the read model has written all its rows, because a "
     "rebuild deletes them"
 )
+# An execution option that tells these deletes from those of a subscriber that asks for a rebuild.
+IS_EMPTYING = "pragmatic_ddd_is_emptying"
 FOREIGN_KEY_FIX = f"remove that key; {LISTING_ADVICE}"
 
 
@@ -33,7 +35,9 @@ def delete_rows(
     tables: Sequence[sa.Table], connection: sa.Connection, *, dry_run: bool = False
 ) -> None:
     """Delete all rows, even if they refer to each other. No other table may refer to them."""
-    deletes = [sa.delete(table).where(sa.false() if dry_run else sa.true()) for table in tables]
+    condition = sa.false() if dry_run else sa.true()
+    options = {IS_EMPTYING: True}
+    deletes = [sa.delete(table).where(condition).execution_options(**options) for table in tables]
     backend_of(connection.dialect).read_models.delete_together(deletes, connection)
 
 

@@ -11,7 +11,7 @@ from pragmatic_ddd.errors import ConfigurationError, SubscriptionError
 from pragmatic_ddd_app import Job, Retry, Router, enqueue
 from pragmatic_ddd_pytest import OutboxTester
 from tests.adapters.orjson.test_job_payloads import NAIVE, Changes, Update
-from tests.adapters.sqlalchemy.deliveries.test_option_pairs import DEPENDENCY, OPTIONS
+from tests.adapters.sqlalchemy.deliveries.test_option_pairs import OPTIONS
 from tests.broker_suites.durable_brokers import Service
 from tests.support.durable.service import (
     HOUR,
@@ -30,10 +30,10 @@ from tests.support.waiting import eventually
 ONCE = Retry(attempts=1)
 POLLING = {"durable.poll-interval": "100ms", "outbox.poll-interval": "100ms"}
 REJECTED_OPTIONS = ["condition", "unordered"]
-OPTIONS_IN_CI = ["batch_size", "depends_on", "fair_by", "latest_only", "retry"]
+OPTIONS_IN_CI = ["batch_size", "fair_by", "latest_only", "retry"]
 ALLOWED_OPTIONS = [
     pytest.param(option, marks=[] if option in OPTIONS_IN_CI else [pytest.mark.slow])
-    for option in sorted(OPTIONS.keys() - REJECTED_OPTIONS)
+    for option in sorted(OPTIONS.keys() - REJECTED_OPTIONS - {"depends_on"})  # the start rejects it
 ]
 # No tick is due while a test runs, unless the test fires it or advances the tester's clock.
 DAILY = f"0 {(dt.datetime.now(dt.UTC).hour + 12) % 24} * * *"
@@ -204,8 +204,6 @@ def test_a_failed_tick_is_replaced_with_each_subscriber_option(option, new_engin
     if option == "retry":  # still waiting for its retry at the next tick
         arguments = {"retry": Retry(first_delay=9 * DAY, max_delay=9 * DAY)}
     router = new_router(outage, **arguments)
-    if option == "depends_on":
-        router.subscriber(DEPENDENCY, event_type=Sweep)(lambda _: None)
     router.cron("nightly", DAILY, sweep_at)
     # Some options add tables, which must not reach the metadata that other tests share.
     metadata = sa.MetaData()

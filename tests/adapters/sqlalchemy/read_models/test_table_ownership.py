@@ -20,6 +20,7 @@ from tests.support.durable.service import (
     Step,
     an_app,
     notes,
+    on_every_database,
     on_postgresql,
     record,
     rows,
@@ -90,6 +91,7 @@ def test_the_tester_shows_the_write_of_another_subscriber(app):
         tester.deliver(Step(aggregate_id="a", label="a1"))
 
 
+@on_every_database
 def test_a_subscriber_may_ask_for_a_rebuild(database, app):
     @app.subscriber("nightly", retry=ONCE)
     def rebuild(_event: Echo) -> None:
