@@ -36,6 +36,9 @@ from tests.support.durable.workflow import (
 )
 from tests.support.waiting import eventually
 
+# Without it, the start notices a rename.
+IGNORES_FORMER_NAME = {"durable.served-elsewhere": "durable.dunning"}
+
 
 class Base(orm.DeclarativeBase):
     pass
@@ -372,7 +375,7 @@ def test_an_instance_that_runs_under_a_former_name_is_not_taken_for_completed(
         send(app, Begun, "first")
         idle(app)
     monkeypatch.setattr(Dunning, "aggregate_name", "durable.arrears")
-    with a_saga_app(new_engine(), sagas=[Dunning]) as renamed:
+    with a_saga_app(new_engine(), IGNORES_FORMER_NAME, sagas=[Dunning]) as renamed:
         send(renamed, kind, "next")
         idle(renamed)
     expire_heartbeats(database)
@@ -397,7 +400,7 @@ def test_no_event_is_ignored_while_a_restart_waits_under_a_former_name(
         idle(app)
     change(database, subscriptions, is_paused=0)
     monkeypatch.setattr(Dunning, "aggregate_name", "durable.arrears")
-    with a_saga_app(new_engine(), sagas=[Dunning]) as renamed:
+    with a_saga_app(new_engine(), IGNORES_FORMER_NAME, sagas=[Dunning]) as renamed:
         send(renamed, Moved, "paid")
         idle(renamed)
     expire_heartbeats(database)
