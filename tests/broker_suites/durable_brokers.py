@@ -21,7 +21,7 @@ from pragmatic_ddd_app import Application, MessageContext, Router, enqueue
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from tests.support.brokers.catalogue import broker
 from tests.support.durable.service import Echo
-from tests.support.durable.workflow import EVENTS, Begun, TimedOut, Trip
+from tests.support.durable.workflow import EVENTS, Begun, Trip
 from tests.support.names import LOOKALIKES
 from tests.support.waiting import wait_for
 
@@ -267,7 +267,7 @@ class DurableBrokerTests:
         router.saga(Trip)
         app = service.application(events=EVENTS, routers=[router])
         Trip.__table__.create(app.engine)
-        app.subscriber("journal", event_type=Echo | TimedOut)(seen.append)
+        app.subscriber("journal", event_type=Echo)(seen.append)
         with service.with_topics(app):
             with app.engine.begin() as connection:
                 event, recorder = (

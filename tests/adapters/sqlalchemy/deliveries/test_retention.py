@@ -23,7 +23,7 @@ from tests.support.durable.service import (
     rows,
     states,
 )
-from tests.support.durable.workflow import Begun, Moved, a_saga_app, idle, logs, send
+from tests.support.durable.workflow import Begun, Moved, a_saga_app, idle, send
 from tests.support.waiting import eventually
 
 
@@ -109,29 +109,6 @@ def test_retention_starts_when_a_delivery_finishes(app, database):
     assert states(database) == [("DONE", 0)]
 
 
-def test_a_completed_saga_ignores_events_for_thirty_days(new_engine, database):
-    app = a_saga_app(new_engine())
-    with app:
-        send(app, Begun, "end", key="recent")
-        send(app, Begun, "end", key="expired")
-        send(app, Begun, "start", key="running")
-        idle(app)
-    age_saga(database, "recent", days=29.9)
-    age_saga(database, "expired", days=30.1)
-    age_saga(database, "running", days=400)
-
-    with app:
-        eventually(lambda: ("expired",) not in rows(database, "SELECT saga_key FROM durable_saga"))
-        send(app, Begun, "again", key="recent")
-        send(app, Moved, "late", key="recent")
-        idle(app)
-
-    instances = rows(database, "SELECT saga_key, status, ignored FROM durable_saga")
-    assert sorted(instances) == [("recent", "COMPLETED", 2), ("running", "RUNNING", 0)]
-    assert logs(database) == {"recent": "end", "expired": "end", "running": "start"}
-    assert set(states(database)) == {("DONE", 0)}
-
-
 def test_the_purge_follows_the_outbox_retention(new_engine, database):
     app = an_app(new_engine(), {"outbox.retention": "30d"})
     app.subscriber("audit", event_type=Step)(lambda _event: None)
@@ -156,15 +133,17 @@ def test_running_once_purges_all_old_rows(new_engine, database, monkeypatch):
     with app:
         for key in "klm":
             send(app, Begun, "end", key)
+            send(app, Moved, "never starts", key.upper())
         idle(app)
+    app.timers.cancel([timer.id for timer in app.timers.search().entries])
     age_deliveries(database, "a", days=8)
-    for key in "klm":
+    for key in "klmKLM":
         age_saga(database, key, days=31)
 
     assert RelayService(application=app._lifecycle.relay_application()).run_once() == 0
 
     assert not states(database)
-    assert not rows(database, "SELECT saga_key FROM durable_saga")
+    assert rows(database, "SELECT status FROM durable_saga") == [("COMPLETED",)] * 3
 
 
 @pytest.mark.slow
