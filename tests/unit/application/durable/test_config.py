@@ -26,8 +26,8 @@ def test_an_unset_retention_follows_the_outbox(monkeypatch, outbox, durable, day
     [({}, 600), ({"first_delay": seconds(3600)}, 3600), ({"max_delay": seconds(5)}, 5)],
     ids=["default", "long first delay", "max_delay"],
 )
-def test_a_backoff_ends_at_ten_minutes_unless_the_policy_says_otherwise(options, longest):
-    retry = Retry(**options)
+def test_with_attempts_a_backoff_ends_at_ten_minutes_by_default(options, longest):
+    retry = Retry(attempts=15, **options)
 
     assert backoff_of(retry).longest_delay(100) == seconds(longest)
     assert seconds(longest / 2) <= retry.delay(100) <= seconds(longest)
