@@ -222,7 +222,7 @@ def test_each_alert_links_to_a_section_of_the_runbook():
     printed = export("alerts", "--runbook-url", "https://wiki.example/outbox").stdout
 
     links = re.findall(r"runbook_url: https://wiki\.example/outbox#(\S+)", printed)
-    assert len(links) == printed.count("- alert:") == 15
+    assert len(links) == printed.count("- alert:") == 17
     assert set(links) <= anchors
 
 

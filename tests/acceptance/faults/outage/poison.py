@@ -84,7 +84,7 @@ def poison(database: str, *, folder: Path, flapping: bool) -> Figures:
             database,
             folder=folder,
             broker_port=broker.port,
-            config=OutboxRelayConfig.default_config(),
+            config=OutboxRelayConfig(max_attempts=10),  # the default would take a day
         )
         is_up = True
 
