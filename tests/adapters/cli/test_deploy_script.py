@@ -216,7 +216,8 @@ def test_a_start_that_would_be_rejected_stops_the_deploy_with_its_message(cli, r
 
 
 @pytest.mark.parametrize("options", ["--strict", ""])
-def test_deploy_rejects_strict_and_a_database_without_code(cli, options):
+def test_deploy_rejects_strict_and_a_database_without_code(cli, tmp_path, options):
+    (tmp_path / "shop.db").touch()
     assert cli(f"{DOCTOR} {options}").code == 2
 
 

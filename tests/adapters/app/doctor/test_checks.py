@@ -688,7 +688,7 @@ def test_aggregates_without_a_version_are_found():
 
 
 def settings_result(settings, **arguments):
-    engine = sa.create_engine("sqlite://", poolclass=sa.NullPool)
+    engine = sa.create_engine("sqlite:///missing/never-opened.db", poolclass=sa.NullPool)
     app = Application.service(
         "shop",
         engine,

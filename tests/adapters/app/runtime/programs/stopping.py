@@ -73,6 +73,7 @@ def run_command(url, handler_name, is_lifespan_async):
 
 def clean_up_slowly(url):
     app = an_app(sa.create_engine(url))
+    app.subscriber("export", event_type=Step)(lambda _: None)
 
     async def flush():
         ctypes.CDLL(None).sleep(5)
