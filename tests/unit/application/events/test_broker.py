@@ -245,7 +245,7 @@ def test_an_event_is_encoded_as_the_outbox_would() -> None:
         event_index=1,
         event_type="shop.order.paid",
         payload=manager.serializer.serialize(event),
-        headers={"operation-code": "pay"},
+        headers={"operation-code": "pay", "pragmatic-ddd-aliases": "shop.order.settled"},
     )
     assert addressee is EVERYBODY
 
@@ -259,7 +259,7 @@ def test_an_event_for_one_subscriber_uses_that_subscribers_topic() -> None:
     [(topic, message, addressee)] = sent_by(manager)
     assert topic == "mails"
     assert message.aggregate_version is None
-    assert message.headers == {}
+    assert message.headers == {"pragmatic-ddd-aliases": "shop.order.settled"}
     assert addressee == Addressee(subscriber="mail", only_this=True)
 
 
