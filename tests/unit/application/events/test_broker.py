@@ -259,7 +259,7 @@ def test_an_event_for_one_subscriber_uses_that_subscribers_topic() -> None:
     [(topic, message, addressee)] = sent_by(manager)
     assert topic == "mails"
     assert message.aggregate_version is None
-    assert message.headers == {"pragmatic-ddd-aliases": "shop.order.settled"}
+    assert message.headers == {}
     assert addressee == Addressee(subscriber="mail", only_this=True)
 
 
