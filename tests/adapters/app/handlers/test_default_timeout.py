@@ -1,10 +1,12 @@
 """The default timeout repeats nothing, and a call that outlasts a timeout blocks its aggregate."""
 
 import asyncio
+import contextlib
 
 import pytest
 import sqlalchemy as sa
 from sqlalchemy import orm
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from pragmatic_ddd.application.durable.calls import current_call
 from pragmatic_ddd.application.durable.late_calls import LateCalls
@@ -20,6 +22,7 @@ from tests.support.durable.service import (
     on_every_database,
     pass_time,
     publish,
+    record,
     rows,
     states,
 )
@@ -170,3 +173,46 @@ def test_each_event_of_a_batch_becomes_a_dead_letter(
 
     assert calls == [3]
     assert states(database) == [("FAILED", 1)] * 3
+
+
+@pytest.mark.slow
+def test_a_call_that_blocks_the_loop_becomes_a_dead_letter_and_fails_liveness(
+    app, database, time_out, wake
+):
+    @app.subscriber("pdf")
+    async def render(event: Step):
+        time_out()
+        wake.wait(PATIENCE.total_seconds())
+
+    with app:
+        publish(app, "a1")
+        eventually(lambda: states(database) == [("FAILED", 1)])
+        eventually(lambda: not app.health().is_live)
+        wake.set()
+        eventually(lambda: app.health().is_live and not held(app))
+
+    assert states(database) == [("FAILED", 1)]
+
+
+def test_a_task_that_ignores_its_cancellation_keeps_its_aggregate(database, time_out, wake):
+    app = an_app(create_async_engine(database.url.set(drivername="sqlite+aiosqlite")))
+
+    @app.subscriber("pdf")
+    async def render(event: Step, session: AsyncSession):
+        await session.execute(sa.insert(Note).values(label=event.label))
+        time_out()
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+        await asyncio.to_thread(wake.wait, PATIENCE.total_seconds())
+
+    async def run():
+        async with app.lifespan():
+            async with app.session() as session, session.begin():
+                record(app, session, "a1")
+            await asyncio.to_thread(eventually, lambda: held(app) == [("a", True)])
+            wake.set()
+            await asyncio.to_thread(eventually, lambda: not held(app))
+
+    asyncio.run(run())
+
+    assert (states(database), notes(database)) == ([("FAILED", 1)], [])
