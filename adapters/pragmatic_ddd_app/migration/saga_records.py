@@ -4,9 +4,10 @@ Those formats purged the record of a completed saga, and took a row without one 
 """
 
 import contextlib
+from typing import cast
 
 import sqlalchemy as sa
-from sqlalchemy.orm import class_mapper
+from sqlalchemy.orm import InstrumentedAttribute, class_mapper
 
 from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.domain import Saga
@@ -35,7 +36,7 @@ def record_page(
                 state_table_of(saga).fullname,
             )
         return None
-    id_column = class_mapper(saga).all_orm_descriptors["id"]
+    id_column = cast("InstrumentedAttribute[object]", class_mapper(saga).all_orm_descriptors["id"])
     query = sa.select(id_column).order_by(id_column).limit(_PAGE_SIZE)
     if after is not None:
         query = query.where(id_column > after)

@@ -78,7 +78,7 @@ def test_status_and_doctor_report_overdue_timers(run, app):
     assert "timeout+echo" in run("timers show", timer["id"]).out
     assert run("sagas list --older-than 1h --json").json["instances"] == []
     run("sagas show trip k").assert_error(1, "the known sagas are durable.trip")
-    run("sagas show durable.trip purged").assert_error(1, "or completed more than")
+    run("sagas show durable.trip unknown").assert_error(1, "it has not started")
     change_timer(app, "limit", fire_at=None, kind="EARLY")
     assert "waits for its saga" in run("timers fire", timer["id"]).err
     assert "drops an event" in run("timers cancel --aggregate k", typed="n").err
