@@ -34,4 +34,7 @@ def _redact(record: logging.LogRecord) -> bool:
 def _redacted_argument(argument: object) -> object:
     if isinstance(argument, BaseException):
         return redacted_error(argument)
-    return without_secrets(argument) if type(argument) is str else argument
+    # A URL or a described error has a colon. The arguments of a successful call are not searched.
+    if type(argument) is str and ":" in argument:
+        return without_secrets(argument)
+    return argument

@@ -7,7 +7,7 @@ import functools
 import re
 from collections.abc import Iterator, Mapping
 
-from pragmatic_ddd._secret_text import MASK, without_secrets
+from pragmatic_ddd._secret_text import MASK, without_literals, without_secrets
 
 # A shorter parameter could also be a word of the message, or an error's number.
 _MIN_PARAMETER_LENGTH = 6
@@ -81,6 +81,9 @@ def _masked_driver_messages(errors: list[BaseException]) -> dict[str, str]:
         for cause in _causes(original):
             message = _message(cause)
             masked[message] = _without(parameters, without_secrets(message))
+            # A column type has rejected a value, which ``params`` lacks if it is in an expression.
+            if isinstance(cause, ValueError | LookupError):
+                masked[message] = without_literals(masked[message])
     # A message may contain that of its cause, so the longer one must be replaced first.
     return {message: masked[message] for message in sorted(masked, key=len, reverse=True)}
 

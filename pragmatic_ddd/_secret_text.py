@@ -10,7 +10,7 @@ from typing import Final
 MASK: Final = "***"
 
 _PASSWORD = re.compile(
-    r"(://[^\s:/]*:)\S*(?=@)"
+    r"(://[^\s:/]*:)\S{0,4000}(?=@)"  # limited, so that a long text takes linear time
     r"|(https?://)[^\s:/@]+(?=@)"  # a token in place of the user
     r"|(password=)(?:'[^']*'|\"[^\"]*\"|[^\s&]+)"
     r"|([?&][\w.-]*(?:token|key|secret|sig|signature|passwd|pwd)=)[^\s&'\"]+",
@@ -33,7 +33,8 @@ _DELIMITERS = (
     (r"CONTEXT:  (?!while \w+ (?:index )?tuple)", r"\Z"),
     (r"QUERY:  ", r"\Z"),
     (rf"{_BREAK}LINE \d+: ", rf"{_BREAK}HINT:  "),
-    (r", '[DWq]': ['\"]", r"['\"], '[HPWpqstcdnF]': ['\"]"),  # the same fields, in pg8000's dict
+    # The same fields in the dict that pg8000 shows
+    (rf", {_QUOTE}[DWq]{_QUOTE}: \\*['\"]", rf"\\*['\"], {_QUOTE}[HPWpqstcdnF]{_QUOTE}: "),
     # PostgreSQL's messages
     (r"invalid input (?:syntax|value) for [^:\n]*: \\*\"", _CLOSING_QUOTE),
     (r"(?:malformed \w+ literal|invalid \w+ value|out of range|in tsquery): \\*\"", _CLOSING_QUOTE),
@@ -53,17 +54,13 @@ _DELIMITERS = (
     # The library's column types
     (r"invalid value for a column of [^'\"\n]*[ (]['\"]", r"['\"][^'\"]*\Z"),
 )
+# Not compiled here, because that would slow the import, and most processes never need them.
 _VALUES = [
-    re.compile(rf"({before})(?!{re.escape(MASK)})(?s:.*?)(?={after}|{_END})")
-    for before, after in _DELIMITERS
+    rf"({before})(?!{re.escape(MASK)})(?s:.*?)(?={after}|{_END})" for before, after in _DELIMITERS
 ]
-_PARAMETERS = re.compile(
-    r"(\]\s\[parameters: ).*?(?=\]\s\(Background on this error|\]?\Z)", re.DOTALL
-)
-_STATEMENT = re.compile(
-    r"\[SQL: .*?(?=\]\s(?:\[parameters: |\[SQL param|\(Background)|\Z)", re.DOTALL
-)
-_STRING_LITERAL = re.compile(r"'(?:[^'\\]|''|\\.)*'", re.DOTALL)
+_PARAMETERS = r"(?s)(\]\s\[parameters: ).*?(?=\]\s\(Background on this error|\]?\Z)"
+_STATEMENT = r"(?s)\[SQL: .*?(?=\]\s(?:\[parameters: |\[SQL parameters |\(Background)|\Z)"
+_STRING_LITERAL = r"(?s)'(?:[^'\\]|''|\\.)*'"
 
 
 def without_secrets(text: str) -> str:
@@ -71,11 +68,10 @@ def without_secrets(text: str) -> str:
 
     Call it before the text is truncated or collapsed to one line.
     """
-    if " " in text:  # most arguments of a log record are ids and names
-        text = _PARAMETERS.sub(rf"\1{MASK}", text)
-        text = _STATEMENT.sub(_without_literals, text)
-        for value in _VALUES:
-            text = value.sub(rf"\1{MASK}", text)
+    text = re.sub(_PARAMETERS, rf"\1{MASK}", text)
+    text = re.sub(_STATEMENT, lambda statement: without_literals(statement[0]), text)
+    for value in _VALUES:
+        text = re.sub(value, rf"\1{MASK}", text)
     return without_passwords(text)
 
 
@@ -84,5 +80,6 @@ def without_passwords(text: str) -> str:
     return _PASSWORD.sub(rf"\1\2\3\4{MASK}", text)
 
 
-def _without_literals(statement: re.Match[str]) -> str:
-    return _STRING_LITERAL.sub(f"'{MASK}'", statement[0])
+def without_literals(text: str) -> str:
+    """Mask everything between single quotes."""
+    return re.sub(_STRING_LITERAL, f"'{MASK}'", text)

@@ -1,0 +1,134 @@
+"""Errors lose their secrets and keep the rest. The servers' messages are tested with servers."""
+
+import pathlib
+import re
+import traceback
+
+import pytest
+
+from pragmatic_ddd._loggers import get_logger
+from pragmatic_ddd._redaction import redacted_error
+from pragmatic_ddd._secret_text import without_secrets
+from pragmatic_ddd.application.events.dead_letter_headers import dead_letter_headers
+from pragmatic_ddd.ports.consumer import Failure
+from tests.support.passwords import assert_hidden, passwords
+
+URL = "amqp://ann:hunter2@host"
+MASKED_URL = "amqp://ann:***@host"
+
+
+class StatementError(Exception):
+    """Has the attributes of SQLAlchemy's error."""
+
+    def __init__(self, orig, params):
+        super().__init__(f"(driver) {orig}")
+        self.orig = orig
+        self.params = params
+        self.__cause__ = orig
+
+
+class BrokenError(Exception):
+    def __str__(self):
+        raise ValueError
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("https://host/a?page=2&access_token=x1&b=3", "https://host/a?page=2&access_token=***&b=3"),
+        ("https://x1@host/1", "https://***@host/1"),
+        ("host=db password='x 1' user=ann", "host=db password=*** user=ann"),
+        (
+            'violates "one"\nDETAIL:  Key (a, b)=(x1, x2) already exists.; advice',
+            'violates "one"\nDETAIL:  Key (a, b)=(***) already exists.; advice',
+        ),
+        (
+            "no operator\nLINE 1: a = 'x1'\n     ^\nHINT:  Add a cast.\n[SQL: a = 'x''1']",
+            "no operator\nLINE 1: ***\nHINT:  Add a cast.\n[SQL: a = '***']",
+        ),
+        ("Duplicate entry 'x1-x", "Duplicate entry '***"),
+    ],
+)
+def test_a_secret_is_masked_once(text, expected):
+    assert without_secrets(text) == expected
+    assert without_secrets(expected) == expected
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "postgresql://ann@host:5432/shop and https://host:8443/a?page=2",
+        "deadlock detected\nDETAIL:  Process 1 waits for ShareLock on transaction 2",
+        'syntax error at or near "FORM"',
+        "the order 'o1' is not valid, DETAIL: it is empty",
+    ],
+)
+def test_other_text_stays(text):
+    assert without_secrets(text) == text
+
+
+def test_a_password_with_special_characters_is_masked():
+    for password in passwords(200):
+        if " " not in password:
+            assert_hidden(password, redacted_error(OSError(f"at redis://ann:{password}@host/0")))
+
+
+def test_an_error_without_secrets_is_not_copied():
+    error = ValueError("invalid address")
+    error.__cause__ = BrokenError()
+
+    assert redacted_error(error) is error
+
+
+def test_a_copy_is_shown_like_the_error_which_is_not_changed():
+    member = OSError(URL)
+    member.add_note(URL)
+    member.__context__ = KeyboardInterrupt(URL)
+    with pytest.raises(ExceptionGroup) as raised:
+        raise ExceptionGroup(URL, [member]) from LookupError(URL)
+    member.__context__.__context__ = raised.value
+    shown = "".join(traceback.format_exception(raised.value))
+
+    copy = redacted_error(raised.value)
+
+    assert "".join(traceback.format_exception(copy)) == shown.replace(URL, MASKED_URL)
+    assert "".join(traceback.format_exception(raised.value)) == shown
+
+
+def test_a_parameter_is_masked_in_an_unknown_message():
+    params = [{"table": "orders", "profile": {"mail": "ann@example.com"}}]
+    params.append(params)
+    error = StatementError(OSError("ann@example.com verletzt orders_pkey"), params)
+
+    copy = redacted_error(error)
+
+    assert str(copy) == "(driver) *** verletzt orders_pkey"
+    assert str(copy.__cause__) == "*** verletzt orders_pkey"
+
+
+def test_a_log_handler_gets_a_record_without_secrets(caplog):
+    error = OSError(URL)
+
+    get_logger("pragmatic_ddd.example").error(
+        "%s, %r, %s, %d", error, error, URL, 1, exc_info=error
+    )
+
+    (record,) = caplog.records
+    assert record.message == f"{MASKED_URL}, OSError('{MASKED_URL}'), {MASKED_URL}, 1"
+    assert str(record.exc_info[1]) == MASKED_URL
+
+
+def test_the_header_of_a_dead_letter_has_no_secret():
+    headers = dead_letter_headers(Failure(error=OSError(URL), attempts=1))
+
+    assert headers["dead_letter_error"] == f"OSError: {MASKED_URL}"
+
+
+def test_no_module_creates_a_logger_without_the_filter():
+    root = pathlib.Path(__file__).parents[2]
+    files = [*(root / "pragmatic_ddd").rglob("*.py"), *(root / "adapters").rglob("*.py")]
+    creates_logger = re.compile(r"= logging\.getLogger\((__name__|\"pragmatic_ddd)")
+
+    found = [file.name for file in files if creates_logger.search(file.read_text("utf-8"))]
+
+    assert found == ["_loggers.py"]
