@@ -70,9 +70,9 @@ def release(cli, tmp_path, monkeypatch):
     engine.dispose()
 
 
-def a_router(**options):
+def a_router(name="mail", **options):
     router = Router()
-    router.subscriber("mail", event_type=Remind, **options)(lambda _: None)
+    router.subscriber(name, event_type=Remind, **options)(lambda _: None)
     return router
 
 
@@ -196,6 +196,10 @@ def test_a_rollback_passes_although_it_leaves_new_work_waiting(cli, release):
 REFUSED_STARTS = {
     "missing service": lambda: {"routers": [needing_a_service()], "container": punq.Container()},
     "missing dependency": lambda: {"routers": [a_router(depends_on=["invoices"])]},
+    "renamed subscriber": lambda: {"name": "packing"},
+    "skipping dependency": lambda: {
+        "routers": [a_router("invoices", latest_only=True), a_router(depends_on=["invoices"])]
+    },
     "topic without broker": lambda: {"topic": "shop"},
     "other destination": lambda: {"settings": {"outbox.destination": "staging"}},
 }
@@ -203,6 +207,8 @@ REFUSED_STARTS = {
 
 @pytest.mark.parametrize("mistake", REFUSED_STARTS)
 def test_a_start_that_would_be_rejected_stops_the_deploy_with_its_message(cli, release, mistake):
+    store_unsent(release(roles=[]), Pack())
+    assert cli("subscribers pause warehouse").code == cli("run --once").code == 0
     # A worker takes its roles from the command line.
     app = release(roles=[], **REFUSED_STARTS[mistake]())
 
