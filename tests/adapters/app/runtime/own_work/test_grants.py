@@ -7,7 +7,7 @@ import secrets
 import pytest
 import sqlalchemy as sa
 
-from pragmatic_ddd.errors import ConfigurationError
+from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError
 from tests.adapters.app.doctor.test_checks import OwnMariaDb
 from tests.adapters.app.runtime.own_work.service import (
     Webhook,
@@ -128,6 +128,14 @@ def test_each_role_works_with_its_own_grants(engine_with, caplog):
     assert sorted(handled) == ["a1", "a2", "mail"]
     assert [len(webhook.sent) for webhook in webhooks.values()] == [1, 1, 0]
     assert warnings_in(caplog) == []
+
+
+@on_servers
+def test_an_erasure_fails_without_a_grant_on_the_durable_tables(engine_with):
+    app = service(engine_with({"outbox_message": _ALL}), [])
+
+    with pytest.raises(OutboxStoreError, match=r"denied.*durable_"):
+        app.history.erase("order", "a", by="ops", reason="asked")
 
 
 @on_servers
