@@ -36,6 +36,23 @@ def test_any_entry_is_dead_lettered(tmp_path, name):
     assert letter[b"dead_letter_error"]
 
 
+def test_events_with_a_null_id_are_dead_lettered_and_block_nothing(client, topic, group):
+    handled = []
+    events = an_event_manager(topic, consumer_group=group)
+    events.register_subscriber("stock", OrderPaid, handled.append)
+
+    with events:
+        for message_id in ("None", "None", "payment-1"):
+            events.publish_stored(a_stored_event(message_id=message_id))
+        eventually(lambda: handled)
+
+    letters = entries(client, f"{group}-dead-letter")
+    assert [b"expected a unique id" in letter[b"dead_letter_error"] for letter in letters] == [
+        True
+    ] * 2
+    assert len(handled) == 1
+
+
 def test_a_large_body_is_copied_on_the_server(tmp_path):
     fields = {b"ce_type": OrderPaid.event_type.encode(), b"data": b"\xff" * (20 * LIMIT)}
     with disposable("redis", tmp_path / "redis") as server, a_client(server.url) as client:
