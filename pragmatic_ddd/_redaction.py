@@ -127,12 +127,11 @@ def _copy(
     if id(error) in copies:
         return copies[id(error)]
     arguments: list[object] = [_redacted(_message(error), masked)]
-    base: type[Exception] = Exception
     if isinstance(error, BaseExceptionGroup):
         arguments.append([_copy(member, masked, copies) for member in error.exceptions])
-        base = ExceptionGroup
     kind = type(error)
-    copy = _class_named(kind.__module__, kind.__qualname__, base)(*arguments)
+    is_group = isinstance(error, BaseExceptionGroup)
+    copy = _class_named(kind.__module__, kind.__qualname__, is_group=is_group)(*arguments)
     copy.__traceback__ = error.__traceback__
     for note in _notes(error):
         copy.add_note(_redacted(note, masked))
@@ -141,11 +140,12 @@ def _copy(
 
 
 @functools.cache
-def _class_named(module: str, qualified_name: str, base: type[Exception]) -> type[Exception]:
+def _class_named(module: str, qualified_name: str, *, is_group: bool) -> type[Exception]:
     """Return a class that tracebacks and error trackers show like the original one.
 
     A subclass would inherit the original's ``__str__`` and attributes, which trackers also read.
     """
+    base = ExceptionGroup if is_group else Exception
     name = qualified_name.rpartition(".")[2]
     return type(name, (base,), {"__module__": module, "__qualname__": qualified_name})
 
