@@ -134,7 +134,7 @@ def test_each_role_works_with_its_own_grants(engine_with, caplog):
 def test_an_erasure_fails_without_a_grant_on_the_durable_tables(engine_with):
     app = service(engine_with({"outbox_message": _ALL}), [])
 
-    with pytest.raises(OutboxStoreError, match=r"denied.*durable_"):
+    with contextlib.closing(app.store), pytest.raises(OutboxStoreError, match=r"denied.*durable_"):
         app.history.erase("order", "a", by="ops", reason="asked")
 
 
