@@ -82,7 +82,7 @@ class RenameCheck:
             f"its events with `pragmatic-ddd {remove}`"
         )
         if work is not None:
-            return Problem(f"{problem}, although it {work}", fix)
+            return Problem(f"{problem}, and which {work}", fix)
         # The running release can store an event for it between `doctor` and the start.
         problem += ", so the start fails whenever that subscriber has an unfinished event"
         return Problem(problem, fix, Severity.WARNING, deploy_severity=Severity.ERROR)

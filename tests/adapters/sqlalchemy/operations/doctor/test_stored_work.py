@@ -98,8 +98,8 @@ def keep_serving(database):
 def test_an_undeclared_subscriber_is_stranded_once_no_worker_serves_it(
     release, store, database, run
 ):
-    store("a1 a2", name="mail")
-    store(name="idle")
+    store("a1 a2", name="mail", kind=Echo)
+    store(name="idle", kind=Echo)
     keep_serving(database)
     app = release()
 

@@ -483,9 +483,9 @@ def test_the_old_name_can_be_used_again(reason, store_of, release, command, data
 
 @pytest.fixture
 def renamed_saga_app(new_engine, monkeypatch):
-    def create():
+    def create(settings=None):
         monkeypatch.setattr(Trip, "aggregate_name", "durable.tour")
-        return a_saga_app(new_engine())
+        return a_saga_app(new_engine(), settings)
 
     return create
 
@@ -555,7 +555,7 @@ def test_a_merge_repairs_a_saga_that_was_deployed_first(
     with a_saga_app(new_engine()) as old:
         send(old, Begun, "start")
         idle(old)
-    with renamed_saga_app() as new:
+    with renamed_saga_app({"durable.served-elsewhere": "durable.trip"}) as new:  # by mistake
         send(new, Begun, "once", "l", source="b")
         send(new, Moved, "next")
         idle(new)
