@@ -142,7 +142,7 @@ def live_ddl(engine, schema=None):
                 text = "\n".join(run(query, (name,)).scalars())
                 for added in ("is_job", *ADDED_TIMER_COLUMNS):
                     text = text.replace(f", {added}", f"\n\t{added}")
-                text = text.replace(", failing_since", "\n\tfailing_since")
+                text = text.replace(", failing_since DATETIME)", "\tfailing_since DATETIME\n)")
             else:
                 text = run(f"SHOW CREATE TABLE {name}").one()[1]
             described[name] = sorted(line.strip(", ") for line in text.splitlines())
