@@ -154,7 +154,7 @@ def test_once_reports_a_database_outage_in_one_line(start: Start) -> None:
 
     assert process.exit_code() == 1
     (line,) = process.logged().splitlines()
-    assert "the relay process failed: no such table: outbox LINE 1: xxx" in line
+    assert "the relay process failed: no such table: outbox HINT: xxx" in line
     assert line.endswith("x…")
     assert len(line) < 1200
 

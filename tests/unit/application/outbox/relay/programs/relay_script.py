@@ -47,7 +47,7 @@ class UnavailableStore(PrintingStore):
         self, *, batch_size: int, lease: dt.timedelta, confirmed_token: str | None = None
     ) -> list[ClaimedMessage]:
         cause = ConnectionError("a detail of the driver")
-        raise OutboxStoreError("no such table: outbox\nLINE 1: " + "x" * 20_000) from cause
+        raise OutboxStoreError("no such table: outbox\nHINT: " + "x" * 20_000) from cause
 
 
 @attrs.define
