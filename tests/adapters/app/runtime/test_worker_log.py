@@ -182,7 +182,7 @@ def test_a_traceback_without_a_frame_of_the_user_stays_whole(new_engine):
 
     ((stored,),) = rows(app.engine, "SELECT traceback FROM durable_delivery")
     assert "IntegrityError" in stored
-    assert "in _supervise" in stored
+    assert "in _check_and_call" in stored
 
 
 def test_a_skipped_call_that_keeps_running_is_reported(new_engine, caplog):
