@@ -162,7 +162,10 @@ def test_an_alert_fires_when_the_broker_stops_and_every_panel_has_data(job, tmp_
         # Wired by hand, so that the broker holds its dead letters.
         config = RedisConfig(url=url, consumer_group=job, max_attempts=1, partitions=1)
         serializer = app.outbox.encoding.serializer
-        consumer = RedisStreamsEventManager(config, serializer, only(job), metrics=metrics)
+        formats = {job: lambda _: None}
+        consumer = RedisStreamsEventManager(
+            config, serializer, only(job), metrics=metrics, formats=formats
+        )
         consumer.register_subscriber("warehouse", Paid, pack)
 
         def pay(order_id, note=""):
