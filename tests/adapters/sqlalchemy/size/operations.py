@@ -120,6 +120,7 @@ NOT_MEASURED = {
         "dead-letters redrive",
         "dead-letters discard",
         "topics create",
+        "topics move",
         "topics seek",
         "GET /dead-letters/consumers",
         "GET /dead-letters/consumers/letter",
