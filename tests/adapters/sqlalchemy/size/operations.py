@@ -120,7 +120,6 @@ NOT_MEASURED = {
         "dead-letters redrive",
         "dead-letters discard",
         "topics create",
-        "topics move",
         "topics seek",
         "GET /dead-letters/consumers",
         "GET /dead-letters/consumers/letter",
@@ -133,7 +132,7 @@ NOT_MEASURED = {
         "cdc release",
         "cdc remove",
     ],
-    "they run once, while the service is stopped": ["migrate", "move-outbox"],
+    "they run once, while the service is stopped": ["migrate", "move-outbox", "topics move"],
     "they use no database": ["events export", "events lock", "events check"],
     "their work is measured without the command": ["run", "console"],
 }
