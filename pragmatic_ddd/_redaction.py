@@ -29,13 +29,13 @@ def redacted_error(error: BaseException) -> BaseException:
     texts = [text for linked in errors for text in (_message(linked), *_notes(linked))]
     if all(_redacted(text, masked) == text for text in texts):
         return error
-    copies: dict[int, BaseException] = {}
+    copies = _copies(errors, masked)
     for linked in errors:
-        copy = _copy(linked, masked, copies)
+        copy = copies[id(linked)]
         if linked.__cause__ is not None:
-            copy.__cause__ = _copy(linked.__cause__, masked, copies)
+            copy.__cause__ = copies[id(linked.__cause__)]
         if linked.__context__ is not None:
-            copy.__context__ = _copy(linked.__context__, masked, copies)
+            copy.__context__ = copies[id(linked.__context__)]
         copy.__suppress_context__ = linked.__suppress_context__
     return copies[id(error)]
 
@@ -120,22 +120,31 @@ def _without(parameters: set[str], message: str) -> str:
     return message
 
 
+def _copies(errors: list[BaseException], masked: Mapping[str, str]) -> dict[int, BaseException]:
+    """Map the id of each error to its copy. Groups may be nested too deeply for recursion."""
+    copies: dict[int, BaseException] = {}
+    pending = errors.copy()
+    while pending:
+        error = pending.pop()
+        members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
+        if uncopied := [member for member in members if id(member) not in copies]:
+            pending += [error, *uncopied]
+        elif id(error) not in copies:
+            copies[id(error)] = _copy(error, masked, [copies[id(member)] for member in members])
+    return copies
+
+
 def _copy(
-    error: BaseException, masked: Mapping[str, str], copies: dict[int, BaseException]
+    error: BaseException, masked: Mapping[str, str], members: list[BaseException]
 ) -> BaseException:
-    """Return the redacted copy of one error, without its causes. Each is created once."""
-    if id(error) in copies:
-        return copies[id(error)]
-    arguments: list[object] = [_redacted(_message(error), masked)]
-    if isinstance(error, BaseExceptionGroup):
-        arguments.append([_copy(member, masked, copies) for member in error.exceptions])
+    """Return the redacted copy of one error, without its causes. Only a group has members."""
+    message = _redacted(_message(error), masked)
     kind = type(error)
-    is_group = isinstance(error, BaseExceptionGroup)
-    copy = _class_named(kind.__module__, kind.__qualname__, is_group=is_group)(*arguments)
+    copy_class = _class_named(kind.__module__, kind.__qualname__, is_group=bool(members))
+    copy = copy_class(message, members) if members else copy_class(message)
     copy.__traceback__ = error.__traceback__
     for note in _notes(error):
         copy.add_note(_redacted(note, masked))
-    copies[id(error)] = copy
     return copy
 
 

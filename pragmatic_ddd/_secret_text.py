@@ -19,22 +19,25 @@ _PASSWORD = re.compile(
 
 # The ``repr`` of an error escapes its line breaks, and may escape its quotes.
 _BREAK = r"(?:\n|\\n)"
-_QUOTE = r"\\*'"
+# Limited, like a key's columns, because a search from each position would take quadratic time.
+_ESCAPES = r"\\{0,15}"
+_QUOTE = rf"{_ESCAPES}'"
+_KEY = r"Key \([^=\n]{0,1000}\)=\("
 # What can follow the server's message: SQLAlchemy's additions, or nothing.
 _END = r"\s\[SQL: |\s\(Background on this error|\Z"
 _NEXT_FIELD = rf"{_BREAK}(?:DETAIL:  |HINT:  |QUERY:  |CONTEXT:  |LINE \d+: )"
-_CLOSING_QUOTE = rf"\\*\"(?:{_NEXT_FIELD}|\n?(?:{_END})|', '[A-Za-z]': )"
+_CLOSING_QUOTE = rf"{_ESCAPES}\"(?:{_NEXT_FIELD}|\n?(?:{_END})|', '[A-Za-z]': )"
 
 # The text before a value, and the text after it.
 _DELIMITERS = (
     # PostgreSQL's fields. The details of a conflict name only processes, locks and tables.
-    (r"DETAIL:  Key \([^=\n]*\)=\(", r"\) (?:already exists|is not present in|is still ref)"),
-    (r"DETAIL:  (?!Key \([^=\n]*\)=\(|Process \d+ waits|Reason code: )", rf"{_BREAK}HINT:  "),
+    (rf"DETAIL:  {_KEY}", r"\) (?:already exists|is not present in|is still ref)"),
+    (rf"DETAIL:  (?!{_KEY}|Process \d+ waits|Reason code: )", rf"{_BREAK}HINT:  "),
     (r"CONTEXT:  (?!while \w+ (?:index )?tuple)", r"\Z"),
     (r"QUERY:  ", r"\Z"),
     (rf"{_BREAK}LINE \d+: ", rf"{_BREAK}HINT:  "),
     # The same fields in the dict that pg8000 shows
-    (rf", {_QUOTE}[DWq]{_QUOTE}: \\*['\"]", rf"\\*['\"], {_QUOTE}[HPWpqstcdnF]{_QUOTE}: "),
+    (rf", {_QUOTE}[DWq]{_QUOTE}: \\*['\"]", rf"{_ESCAPES}['\"], {_QUOTE}[HPWpqstcdnF]{_QUOTE}: "),
     # PostgreSQL's messages
     (r"invalid input (?:syntax|value) for [^:\n]*: \\*\"", _CLOSING_QUOTE),
     (r"(?:malformed \w+ literal|invalid \w+ value|out of range|in tsquery): \\*\"", _CLOSING_QUOTE),
@@ -60,7 +63,11 @@ _VALUES = [
 ]
 _PARAMETERS = r"(?s)(\]\s\[parameters: ).*?(?=\]\s\(Background on this error|\]?\Z)"
 _STATEMENT = r"(?s)\[SQL: .*?(?=\]\s(?:\[parameters: |\[SQL parameters |\(Background)|\Z)"
-_STRING_LITERAL = r"(?s)'(?:[^'\\]|''|\\.)*'"
+_STRING_LITERAL = (
+    r"(?s)(?<=ESCAPE )'\\'"  # in standard SQL, this backslash does not escape the quote
+    r"|(?!(?<=\w\w)'[st]\b)"  # the apostrophe of "can't" would swap the inside and the outside
+    r"'(?:[^'\\]|''|\\.?)*(?:'|\Z)"
+)
 
 
 def without_secrets(text: str) -> str:
@@ -81,5 +88,5 @@ def without_passwords(text: str) -> str:
 
 
 def without_literals(text: str) -> str:
-    """Mask everything between single quotes."""
+    """Mask everything between single quotes, and after one that is not closed."""
     return re.sub(_STRING_LITERAL, f"'{MASK}'", text)

@@ -2,12 +2,14 @@
 
 import pathlib
 import re
+import sys
+import time
 import traceback
 
 import pytest
 
 from pragmatic_ddd._loggers import get_logger
-from pragmatic_ddd._redaction import redacted_error
+from pragmatic_ddd._redaction import linked_errors, redacted_error
 from pragmatic_ddd._secret_text import without_secrets
 from pragmatic_ddd.application.events.dead_letter_headers import dead_letter_headers
 from pragmatic_ddd.ports.consumer import Failure
@@ -47,6 +49,9 @@ class BrokenError(Exception):
             "no operator\nLINE 1: ***\nHINT:  Add a cast.\n[SQL: a = '***']",
         ),
         ("Duplicate entry 'x1-x", "Duplicate entry '***"),
+        ("[SQL: a = 'x1-x", "[SQL: a = '***'"),
+        (r"[SQL: a LIKE ? ESCAPE '\' OR b = 'x1']", "[SQL: a LIKE ? ESCAPE '***' OR b = '***']"),
+        ("[SQL: /* don't lock */ a = 'x1']", "[SQL: /* don't lock */ a = '***']"),
     ],
 )
 def test_a_secret_is_masked_once(text, expected):
@@ -71,6 +76,29 @@ def test_a_password_with_special_characters_is_masked():
     for password in passwords(200):
         if " " not in password:
             assert_hidden(password, redacted_error(OSError(f"at redis://ann:{password}@host/0")))
+
+
+@pytest.mark.parametrize(
+    ("start", "repeated"),
+    [('invalid input syntax for type uuid: "', "\\"), ("", "DETAIL:  Key ("), ("[SQL: '", "\\'")],
+)
+def test_a_long_value_does_not_take_quadratic_time(start, repeated):
+    text = start + repeated * (300_000 // len(repeated))
+    began = time.thread_time()
+
+    without_secrets(text)
+
+    assert time.thread_time() - began < 3
+
+
+def test_groups_can_be_nested_beyond_the_recursion_limit():
+    error = OSError(URL)
+    for _ in range(sys.getrecursionlimit()):
+        error = ExceptionGroup("retried", [error])
+
+    *_, innermost = linked_errors(redacted_error(error))
+
+    assert str(innermost) == MASKED_URL
 
 
 def test_an_error_without_secrets_is_not_copied():
