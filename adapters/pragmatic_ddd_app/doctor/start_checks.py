@@ -7,6 +7,7 @@ import sqlalchemy as sa
 from pragmatic_ddd.application.diagnosis import Problem
 from pragmatic_ddd_app.registry.subscriptions import Subscriptions
 from pragmatic_ddd_app.wiring.outbox import Wiring
+from pragmatic_ddd_sqlalchemy.deliveries.removals import Removals
 from pragmatic_ddd_sqlalchemy.statements.table_access import has_tables
 
 
@@ -31,10 +32,14 @@ def discarding_worker_problems(
     """Find a worker whose only effect would be to mark events as sent."""
     if not subscriptions.lacks_recipients or wiring.store.archive is not None:
         return []
+    durable = subscriptions.durable
     # After a rollback of the first subscriber, its events are still stored for it.
-    table = subscriptions.durable.tables.subscriptions
-    is_subscribed = sa.exists().where(table.c.consumer_group == subscriptions.durable.group)
+    table = durable.tables.subscriptions
+    is_subscribed = sa.exists().where(table.c.consumer_group == durable.group)
     if has_tables([table], connection) and connection.scalar(sa.select(is_subscribed)):
+        return []
+    # A worker that was running when its last subscriber was removed must be able to restart.
+    if Removals(durable.tables, durable.group).has_any(connection):
         return []
     return [
         Problem(

@@ -32,6 +32,14 @@ class Removals:
         now = database_time(connection, table)
         connection.execute(sa.insert(table).values(**key, removed_at=now))
 
+    def has_any(self, connection: sa.Connection) -> bool:
+        """Return whether a subscriber has ever been removed, if the user may read the records."""
+        table = if_readable(self._table, connection)
+        if table is None:
+            return False
+        is_recorded = sa.exists().where(table.c.consumer_group == self._group)
+        return bool(connection.scalar(sa.select(is_recorded)))
+
     def recent(self, connection: sa.Connection) -> set[str]:
         """Return the subscribers that a rollback may bring back, if the user may read them."""
         table = if_readable(self._table, connection)

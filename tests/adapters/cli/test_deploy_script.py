@@ -12,6 +12,7 @@ import sqlalchemy as sa
 from pragmatic_ddd import DomainEvent, Job
 from pragmatic_ddd.errors import PragmaticError
 from pragmatic_ddd_app import Application, Retry, Router, enqueue
+from pragmatic_ddd_sqlalchemy.operations import subscriber_operations
 from tests.adapters.cli.test_commands import cli, pytestmark
 from tests.support.waiting import wait_for
 
@@ -244,6 +245,36 @@ def test_a_worker_without_a_recipient_is_rejected_unless_a_subscription_is_store
     assert worker.code != 0
     assert "a worker would mark its events as sent" in deploy.out
     assert "a worker would mark its events as sent" in caplog.text
+
+
+def test_a_worker_still_starts_after_its_last_subscriber_is_removed(cli, release, monkeypatch):
+    monkeypatch.setattr(subscriber_operations, "_INTAKE_SECONDS", 0)
+    set_back(release, "durable_subscription", "served_at")
+    app = Application.service("shop", release().engine, metadata=sa.MetaData(), events=[Paid])
+    monkeypatch.setitem(sys.modules, "shop", types.SimpleNamespace(app=app))
+
+    assert cli("subscribers remove warehouse --yes").code == 0
+
+    assert cli("run --once").code == 0
+    assert cli(DOCTOR).code == 0
+
+
+@pytest.mark.slow
+def test_a_replacement_and_its_rollback_pass_with_the_same_setting(cli, release, monkeypatch):
+    monkeypatch.setattr(subscriber_operations, "_INTAKE_SECONDS", 0)
+
+    def deploy(name):
+        app = release(name=name, settings={"durable.served-elsewhere": "warehouse"})
+        assert cli(DOCTOR).code == 0
+        with app:
+            store_unsent(app, Pack())
+            assert app.wait_until_idle(dt.timedelta(seconds=30))
+
+    for name in ("robots", "warehouse", "robots"):
+        deploy(name)
+    set_back(release, "durable_subscription", "served_at")
+    assert cli("subscribers remove warehouse --yes").code == 0
+    deploy("warehouse")
 
 
 def test_each_skipped_check_omits_only_its_own_kind_of_fault(cli, release):
