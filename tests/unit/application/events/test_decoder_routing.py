@@ -304,3 +304,17 @@ def test_an_adapter_that_cannot_reach_a_decoder_delivers_only_registered_types(r
         receive(consumer, attributes, b"12 pieces")
 
     assert consumer.intake.bodies == [b"{}"]
+
+
+def test_a_batch_of_renamed_events_reads_the_subscriptions_once():
+    consumer = Consumer()
+    asked = []
+    consumer.intake.is_subscribed = asked.append
+    event = received_event(_REGISTERED | {"type": "renamed"}, b"{}", where=_WHERE)
+    message = attrs.evolve(event.message, headers={"pragmatic-ddd-aliases": Scanned.event_type})
+    renamed = attrs.evolve(event, message=message)
+
+    consumer.consumption.store([("renamed", lambda: renamed, _WHERE)] * 3)
+
+    assert consumer.intake.bodies == [b"{}"] * 3
+    assert asked == ["renamed"]
