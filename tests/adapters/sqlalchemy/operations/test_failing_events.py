@@ -1,14 +1,18 @@
 """An event that keeps failing is reported after 30 minutes, and an operator can retry it now."""
 
+import datetime as dt
+
 import attrs
 import pytest
 
 from pragmatic_ddd.testing.messages import A_MINUTE, failed
+from pragmatic_ddd_sqlalchemy.durable.claim_tokens import new_claim_token
 from pragmatic_ddd_sqlalchemy.operations import MessageFilter
 from tests.adapters.cli.test_status_missing_worker import store_unsent
-from tests.adapters.sqlalchemy.operations.shop import DEAD, RETRY
-from tests.support.durable.service import HOUR, TABLES, on_every_database, rows
-from tests.support.durable.store_steps import claim
+from tests.adapters.sqlalchemy.operations.shop import DEAD, GROUP, RETRY
+from tests.support.console_visitor import text_of, visitor_of
+from tests.support.durable.service import HOUR, TABLES, change, on_every_database, rows
+from tests.support.durable.store_steps import claim, events
 
 POSTPONED = attrs.evolve(RETRY, error="RetryLater: the handler asked", counted=False)
 
@@ -57,6 +61,29 @@ def test_the_check_fails_once_an_event_has_been_failing_for_30_minutes(shop, cli
 
     assert cli("status --check --database", shop.url).code == 1
     assert problem_codes(shop, cli) == ["failing-events"]
+
+
+def test_the_check_fails_while_a_timed_out_call_blocks_a_replayed_event(shop, cli):
+    shop.store.store(events("a1"))
+    (queue,) = claim(shop.store)
+    queue.result = DEAD
+    queue.keeps_claim = True
+    shop.store.release([queue])
+    assert shop.ship.replay(["a1"]) == 1
+    assert problem_codes(shop, cli) == [], "the call may be about to return"
+
+    old_token = new_claim_token(dt.datetime.now(dt.UTC) - HOUR)
+    change(shop.engine, TABLES.queues, claim_token=old_token)
+    shop.backdate(TABLES.deliveries, "status_at")
+
+    assert cli("status --check --database", shop.url).code == 1
+    assert problem_codes(shop, cli) == ["timed-out-calls"]
+    page = visitor_of(shop.app).get(f"/subscriber?subscriber=ship&consumer_group={GROUP}")
+    assert "restart its process" in text_of(page)
+    assert "A timed-out call is still running" in text_of(page)
+
+    shop.backdate(TABLES.queues, "due_at")  # its process has ended
+    assert "timed-out-calls" not in problem_codes(shop, cli)
 
 
 def fail_a_send(shop):
