@@ -10,7 +10,12 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
-from pragmatic_ddd.errors import OutboxStoreError, SubscriptionError, UnitOfWorkError
+from pragmatic_ddd.errors import (
+    HandlerTimeoutError,
+    OutboxStoreError,
+    SubscriptionError,
+    UnitOfWorkError,
+)
 from pragmatic_ddd_app import Application, MessageContext, Retry, RetryLater
 from pragmatic_ddd_pytest import assert_events
 from pragmatic_ddd_sqlalchemy import durable_tables
@@ -369,3 +374,29 @@ def test_advance_stops_early_at_failures_that_use_no_attempts(app, outbox, error
 
     with pytest.raises(RuntimeError, match="'carrier' raised RetryLater or a pause_on error"):
         outbox.advance(dt.timedelta(days=7), raise_errors=False)
+
+
+def test_a_simulated_timeout_is_retried_if_the_application_sets_one(app, outbox_tester):
+    app = an_app(app.engine, settings={"durable.handler-timeout": "2min"})
+    outbox = outbox_tester(app)
+
+    @app.subscriber("pdf")
+    def render(_: OrderPaid):
+        raise HandlerTimeoutError("too slow")
+
+    outbox.deliver(paid(), raise_errors=False)
+
+    assert (len(outbox.retries), outbox.dead_letters) == (1, [])
+
+
+def test_the_default_retries_end_within_29_hours(app, outbox):
+    @app.subscriber("mail")
+    def send(_: OrderPaid):
+        raise ConnectionError
+
+    outbox.deliver(paid(), raise_errors=False)
+    outbox.advance(dt.timedelta(hours=24), raise_errors=False)
+    assert not outbox.dead_letters
+
+    outbox.advance(dt.timedelta(hours=5), raise_errors=False)
+    assert [failure.attempt for failure in outbox.dead_letters] == [40]
