@@ -11,6 +11,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from pragmatic_ddd.application.durable.calls import current_call
 from pragmatic_ddd.application.durable.late_calls import LateCalls
 from pragmatic_ddd_app import Retry
+from pragmatic_ddd_sqlalchemy.connections.outages import Outages
 from tests.support.durable.service import (
     HOUR,
     MILLISECOND,
@@ -20,6 +21,7 @@ from tests.support.durable.service import (
     an_app,
     notes,
     on_every_database,
+    on_postgresql,
     pass_time,
     publish,
     record,
@@ -126,6 +128,22 @@ def test_no_process_retries_the_event_before_its_thread_ends_even_after_a_shutdo
 
         wake.set()
         eventually(lambda: states(database) == [("DONE", 1), ("DONE", 0)])
+
+
+@on_postgresql
+def test_an_outage_after_the_timeout_is_not_reported_as_its_cause(
+    app, database, hang_once, wake, *, monkeypatch, caplog
+):
+    app.subscriber("pdf", retry=AT_ONCE, timeout=HOUR)(hang_once)
+
+    with app:
+        publish(app, "a2")
+        eventually(lambda: states(database) == [("RETRYING", 1)])
+        monkeypatch.setattr(Outages, "occurred_within", lambda *_: True)
+        wake.set()
+        eventually(lambda: states(database) == [("DONE", 1)])
+
+    assert "without using that attempt" not in caplog.text
 
 
 @on_every_database
