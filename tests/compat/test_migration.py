@@ -25,7 +25,7 @@ from tests.compat.application import billing_service
 from tests.compat.database import restored
 from tests.compat.sample import Billed, released
 from tests.compat.workflow import Base, Dunning, Workflow
-from tests.support.databases import EVERY_DATABASE
+from tests.support.databases import EVERY_DATABASE, user_with
 
 _FORMAT_9 = "1.0.0rc2"
 
@@ -225,6 +225,20 @@ def test_a_saga_that_the_same_release_renames_is_not_recorded_as_completed(monke
 
         renamed = "SELECT saga_key FROM durable_saga WHERE saga_type = 'compat.arrears'"
         assert run_sql(url, renamed) == [("old",)]
+
+
+@pytest.mark.service("postgresql")
+def test_the_migration_changes_nothing_while_row_level_security_hides_sagas():
+    with stopped_service("postgresql") as url:
+        run_sql(url, "ALTER TABLE dunnings ENABLE ROW LEVEL SECURITY")
+        admin = sa.create_engine(url, poolclass=sa.NullPool)
+        with user_with(admin, "ALL ON ALL TABLES IN SCHEMA public") as restricted_url:
+            app = Workflow(restricted_url).app
+            with pytest.raises(ConfigurationError, match=r"hides all rows of dunnings.*BYPASSRLS"):
+                app.migrate()
+            app.engine.dispose()
+
+        assert not sa.inspect(admin).has_table("outbox_format")
 
 
 def test_a_saga_whose_table_the_migration_cannot_see_is_reported(caplog):

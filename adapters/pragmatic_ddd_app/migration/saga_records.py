@@ -4,6 +4,7 @@ Those formats purged the record of a completed saga, and took a row without one 
 """
 
 import contextlib
+from collections.abc import Iterable
 from typing import cast
 
 import sqlalchemy as sa
@@ -12,7 +13,8 @@ from sqlalchemy.orm import InstrumentedAttribute, class_mapper
 from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.domain import Saga
 from pragmatic_ddd.domain.saga import saga_id
-from pragmatic_ddd.errors import SagaCorrelationError
+from pragmatic_ddd.errors import ConfigurationError, SagaCorrelationError
+from pragmatic_ddd_sqlalchemy.operations.doctor.server_checks import row_security_problems
 from pragmatic_ddd_sqlalchemy.statements.table_access import has_tables
 from pragmatic_ddd_sqlalchemy.timers.saga_instances import state_table_of
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
@@ -20,6 +22,18 @@ from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
 _logger = get_logger(__name__)
 
 _PAGE_SIZE = 500
+
+
+def check_rows_are_visible(sagas: Iterable[type[Saga]], connection: sa.Connection) -> None:
+    """Raise ``ConfigurationError`` if row-level security could hide a saga from the migration."""
+    problems = [
+        f"{hidden.problem}, so completed instances of saga {saga.aggregate_name} could run again: "
+        "migrate as a user with BYPASSRLS, or as the table's owner without FORCE ROW LEVEL SECURITY"
+        for saga in sagas
+        for hidden in row_security_problems(state_table_of(saga), connection)
+    ]
+    if problems:
+        raise ConfigurationError(problems)
 
 
 def record_page(

@@ -100,14 +100,13 @@ class SagaRows:
             if row["status"] != SagaStatus.WAITING
         }
 
-    def is_completed_in_any_outbox(
+    def statuses_in_all_outboxes(
         self, connection: sa.Connection, saga: type[Saga], key: str
-    ) -> bool:
-        """Return whether an instance has completed, perhaps before its outbox was renamed."""
+    ) -> set[str]:
+        """Return the statuses of an instance, including those before its outbox was renamed."""
         outboxes = _distinct(connection, self._table.c.outbox)
         owner_keys = [hashed_key(outbox, saga.aggregate_name, key) for outbox in outboxes]
-        rows = self._with_table_of(connection, saga, owner_keys)
-        return any(row["status"] == SagaStatus.COMPLETED for row in rows)
+        return {row["status"] for row in self._with_table_of(connection, saga, owner_keys)}
 
     def backlogs(
         self, connection: sa.Connection, outbox: str, names: Collection[str], now: dt.datetime

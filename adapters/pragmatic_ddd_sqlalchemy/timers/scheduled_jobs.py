@@ -23,7 +23,7 @@ TenantSchemas = Mapping[str, str]  # the selected schema, by the name that table
 
 # A stored format: see ADR 0040.
 JOB_TIMER = "job"  # a job replaces or cancels the timer with this name
-_DEFAULT_SCHEMA = ""  # in TenantSchemas, for the tables that declare none
+DEFAULT_SCHEMA = ""  # in TenantSchemas, for the tables that declare none
 
 _KEYS_PER_QUERY = 500
 
@@ -113,12 +113,12 @@ def tenant_of(
     own = engine.get_execution_options().get("schema_translate_map") or {}
     translated = connection.get_execution_options().get("schema_translate_map") or {}
     tenant = {
-        name or _DEFAULT_SCHEMA: schema
+        name or DEFAULT_SCHEMA: schema
         for name, schema in translated.items()
         if schema and schema != own.get(name, name)
     }
     if current_schema not in (None, connection.dialect.default_schema_name):
-        tenant.setdefault(_DEFAULT_SCHEMA, current_schema)
+        tenant.setdefault(DEFAULT_SCHEMA, current_schema)
     return tenant
 
 

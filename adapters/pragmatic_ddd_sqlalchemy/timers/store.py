@@ -31,6 +31,7 @@ from pragmatic_ddd_sqlalchemy.store.latest_insert import LatestInsert
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.timers.saga_instances import SagaRows
 from pragmatic_ddd_sqlalchemy.timers.scheduled_jobs import (
+    DEFAULT_SCHEMA,
     ScheduledJobs,
     TenantSchemas,
     owners_to_keep,
@@ -111,6 +112,11 @@ class TimerRows:
         """Return the time, after checking that the connection uses the table that is polled."""
         now, _ = self._time_and_schema(connection)
         return now
+
+    def tenant_schema(self, connection: sa.Connection, declared: str | None) -> str | None:
+        """Return the tenant's schema that a connection selects in place of a declared one."""
+        _, schema = self._time_and_schema(connection)
+        return tenant_of(connection, self.store.engine, schema).get(declared or DEFAULT_SCHEMA)
 
     def time_column(self, connection: sa.Connection) -> sa.ColumnElement[dt.datetime | str]:
         """Return the database time as a column of a query. Pass its value through ``clock``."""
