@@ -33,7 +33,8 @@ DEFAULT_DELIVERY_LIMIT: Final = 20
 FIRST_WITH_DELIVERY_LIMIT: Final = (4,)
 
 NAME_CLASH_FIX: Final = (
-    "rename the consumer group or the topic: each needs an exchange with its own name"
+    "rename the consumer group or the topic: each needs an exchange with its own name. If the "
+    "group has already run, rename the topic, because a new group leaves the queued events behind"
 )
 
 _TOPIC: Final = "topic"

@@ -107,6 +107,7 @@ def test_a_consuming_service_that_is_named_like_its_topic_does_not_start(space, 
             pass
 
     assert finding.severity == "error"
+    assert "If the group has already run, rename the topic" in finding.fix
 
 
 def test_a_service_with_only_subscribers_of_its_own_events_may_use_the_name(space, tmp_path):
