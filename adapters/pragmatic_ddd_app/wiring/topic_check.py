@@ -138,7 +138,8 @@ def _split_problem(aggregate_type: str, event_by_topic: dict[str, str]) -> Probl
     return Problem(
         f"{aggregate_type} would send {sends}, so its events could overtake each other",
         "give all its events one topic. To publish one of them on another topic too, add a "
-        "BroadcastSubscriber",
+        f"BroadcastSubscriber. If {aggregate_type} no longer raises one of them, delete the rows "
+        "with that aggregate_type and event_type from the table outbox_topic",
     )
 
 

@@ -149,6 +149,18 @@ def test_a_mistaken_deploy_does_not_start_and_its_rollback_does(new_process, set
         assert deploy_errors(rolled_back) == []
 
 
+def test_the_error_says_how_to_release_an_event_that_has_left_its_aggregate(new_process, engine):
+    commit(new_process(), paid(1).ship())
+    [error] = deploy_errors(new_process(settings=SPLIT))
+    assert "If app.order no longer raises one of them, delete the rows" in error
+
+    with engine.begin() as connection:
+        connection.exec_driver_sql("DELETE FROM outbox_topic WHERE event_type = 'app.order.paid'")
+
+    with new_process(settings=SPLIT) as app:
+        commit(app, shipped(2))
+
+
 def test_a_later_commit_does_not_use_the_record(new_process, engine):
     app = new_process()
     commit(app, paid(1))
