@@ -21,7 +21,7 @@ from pragmatic_ddd_cli.terminal import (
 )
 from pragmatic_ddd_cli.topic_move import move
 
-cli = typer.Typer(help="Create topics, set a position in them, and move an aggregate type.")
+cli = typer.Typer(help="Create topics, and change positions and routes.")
 
 
 @cli.command()
