@@ -4,15 +4,10 @@ from collections.abc import Sequence
 
 from pragmatic_ddd.application.events import Outcome, SubscriberOutcome
 from pragmatic_ddd.application.events.dispatch import cause, summary
-from pragmatic_ddd.errors import (
-    IN_PROCESS_TOPIC,
-    EventPublishError,
-    InboxUnavailableError,
-    PartitionUnavailableError,
-)
+from pragmatic_ddd.errors import EventPublishError, InboxUnavailableError, PartitionUnavailableError
 from pragmatic_ddd.ports import Receipt
 
-TOPIC = IN_PROCESS_TOPIC
+TOPIC = "in-process"
 _MAX_RECEIPT_LENGTH = 500
 
 

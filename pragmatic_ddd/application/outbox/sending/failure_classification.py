@@ -36,7 +36,6 @@ from pragmatic_ddd.application.logs.permanent_failures import needs_reminder
 from pragmatic_ddd.application.metrics import record_metric
 from pragmatic_ddd.application.outbox.sending.results import BatchResults
 from pragmatic_ddd.errors import (
-    IN_PROCESS_TOPIC,
     BrokerUnavailableError,
     EventPublishError,
     EventUnconfirmedError,
@@ -303,7 +302,7 @@ class ResultClassifier:
     def _attempts_for(self, error: BaseException) -> int:
         if self.max_attempts is not None:
             return self.max_attempts
-        if isinstance(error, EventPublishError) and error.topic == IN_PROCESS_TOPIC:
+        if isinstance(error, EventPublishError) and error.is_in_process:
             return _HARMFUL_ATTEMPTS
         return attempts_in_a_day(self.backoff)
 
