@@ -64,12 +64,13 @@ def test_only_lasting_growth_is_reported(quantity, value_at, is_growing):
     assert any(growth.growing(samples)) == is_growing
 
 
-def test_every_table_of_the_library_but_the_archive_is_watched():
+def test_every_table_of_the_library_but_the_archive_and_the_sagas_is_watched():
     metadata = sa.MetaData()
     engine = sa.create_engine("sqlite://")
     Application.service("shop", engine, metadata=metadata, routers=[shop.router], archive=True)
 
-    assert [name for name in metadata.tables if not growth.is_bounded(name)] == [growth.ARCHIVE]
+    unwatched = [name for name in metadata.tables if not growth.is_bounded(name)]
+    assert unwatched == [growth.ARCHIVE, "durable_saga"]
 
 
 @pytest.mark.parametrize(

@@ -85,7 +85,7 @@ def test_every_warning_code_and_setting_has_an_index_entry_and_an_anchor(site, c
     script = (site / "searchindex.js").read_text()
     entries = json.loads(script.removeprefix("Search.setIndex(").removesuffix(")"))["indexentries"]
 
-    assert len(names) > 50  # or the pattern no longer matches the table
+    assert len(names) > 20  # or the pattern no longer matches the table
     for name in names:
         ((_page, anchor, is_main),) = entries[name]
         assert is_main

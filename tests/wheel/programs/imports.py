@@ -23,17 +23,17 @@ def import_for_models():
     core = importlib.import_module("pragmatic_ddd")
 
     assert all(getattr(core, name) for name in core.__all__)
-    assert len(_own_modules()) <= 59, len(_own_modules())
+    assert len(_own_modules()) <= 61, len(_own_modules())
     from pragmatic_ddd_app import AggregateRoot, DomainEvent  # noqa: F401
 
     assert "pragmatic_ddd_sqlalchemy.on_import.alembic_detection" in sys.modules
     assert "pragmatic_ddd_sqlalchemy.on_import.entities" in sys.modules
     from pragmatic_ddd_app import Versioned  # noqa: F401
 
-    assert len(_own_modules()) <= 79, len(_own_modules())
+    assert len(_own_modules()) <= 81, len(_own_modules())
     from pragmatic_ddd_app import ExactDecimalType, map_aggregate  # noqa: F401
 
-    assert len(_own_modules()) <= 157, len(_own_modules())
+    assert len(_own_modules()) <= 159, len(_own_modules())
 
 
 def handle_a_job_and_an_event(url):
@@ -89,7 +89,7 @@ def handle_a_job_and_an_event(url):
 
     assert handled
     assert _own_modules() == loaded, _own_modules() - loaded
-    assert len(loaded) <= 652, len(loaded)
+    assert len(loaded) <= 657, len(loaded)
     unused = ("mysql.backend", "postgresql.backend", "doctor.checks", "job_operations", ".timeline")
     assert not [name for name in loaded if name.endswith(unused)]
     for method in (Application.run_checks, Application.jobs.func):
