@@ -1,21 +1,17 @@
 # Every target installs what it needs. `make help` lists the targets.
-ifndef PYTHON
-# A distribution's Python is built with optimizations, which pyenv's is not by default.
-PYTHON := $(shell /usr/bin/python3 -c 'import ensurepip, sys; sys.exit(sys.version_info < (3, 11))' \
-	2>/dev/null && echo /usr/bin/python3 || echo python3)
-endif
+PYTHON_VERSION := $(file < .python-version)
+PYTHON ?= python$(PYTHON_VERSION)
 BIN := .venv/bin
 TEST_READY := .venv/.test-ready
 READY := .venv/.ready
 GRPC_READY := .venv-grpc/.ready
 MYSQLCLIENT_READY := .venv/.mysqlclient-ready
 DEMO_READY := build/demo/.ready
-# The part "jobs" needs Python 3.12, so it has its own environment.
-PEERS := build/peers$(if $(filter jobs,$(PARTS)),-jobs)
+PEERS := build/peers
 PEERS_READY := $(PEERS)/.ready
 LOCK_READY := build/lock/.ready
 COMPILE = UV_CUSTOM_COMPILE_COMMAND='make lock' build/lock/bin/uv pip compile --quiet --universal \
-	--python-version 3.11 --fork-strategy fewest --no-emit-index-url --generate-hashes $(LOCK)
+	--python-version $(PYTHON_VERSION) --fork-strategy fewest --no-emit-index-url --generate-hashes $(LOCK)
 # The lock files are complete, so pip need not resolve. If it does, pip 23.2 treats "coverage[toml]"
 # as unpinned and fails as soon as a newer "coverage" is released.
 INSTALL_LOCKED := -m pip install --quiet --no-deps --no-compile --require-hashes -r
@@ -34,7 +30,8 @@ QUICK_MYSQL_TESTS := -m "not slow" tests/contracts/test_outbox_store.py tests/ac
 	tests/adapters/sqlalchemy/connections/test_process_list.py
 
 define REQUIRE_PYTHON
-@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Python 3.11 or newer is required; select one with: make PYTHON=python3.12 ...")'
+@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 14))' || \
+	{ echo 'Python 3.14 is required: install it, or select it with: make PYTHON=/path/to/python ...' >&2; exit 1; }
 endef
 
 .DEFAULT_GOAL := help
@@ -228,16 +225,10 @@ $(GRPC_READY): requirements/grpc.txt pyproject.toml
 	.venv-grpc/bin/python -m pip install --quiet --no-deps --no-build-isolation -e .
 	@touch $@
 
-build/peers/.ready: requirements/peers.txt
+$(PEERS_READY): requirements/peers.txt
 	$(REQUIRE_PYTHON)
-	$(PYTHON) -m venv build/peers
-	build/peers/bin/python $(INSTALL_LOCKED) requirements/peers.txt
-	@touch $@
-
-build/peers-jobs/.ready: requirements/peers.txt
-	$(REQUIRE_PYTHON)
-	python=$$($(PYTHON) tests/benchmarks/jobs/find_python.py) && "$$python" -m venv --clear build/peers-jobs
-	build/peers-jobs/bin/python $(INSTALL_LOCKED) requirements/peers.txt
+	$(PYTHON) -m venv $(PEERS)
+	$(PEERS)/bin/python $(INSTALL_LOCKED) requirements/peers.txt
 	@touch $@
 
 $(LOCK_READY): requirements/lock.txt

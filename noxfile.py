@@ -1,4 +1,4 @@
-"""Tests each supported Python with the oldest and newest allowed dependencies.
+"""Tests the library with the oldest and newest allowed dependencies.
 
 Each session runs all but the slow tests. `make test test-extended` covers the locked versions.
 """
@@ -6,18 +6,15 @@ Each session runs all but the slow tests. `make test test-extended` covers the l
 import nox
 
 PROJECT = nox.project.load_toml("pyproject.toml")
-PYTHONS = ["3.11", "3.12", "3.13", "3.14"]
-PYTHONS_FOR_MINIMUM = ["3.11", "3.12", "3.13"]
 # The Makefile locks the same extras for .venv-grpc.
 GRPC_EXTRAS = (
     "app,mysql,orjson,postgresql,punq,rocketmq-compression,rocketmq-grpc,sqlalchemy,testing"
 )
 
 nox.options.default_venv_backend = "venv"
-nox.options.error_on_missing_interpreters = False
 
 
-@nox.session(python=PYTHONS_FOR_MINIMUM)
+@nox.session
 def minimum(session: nox.Session) -> None:
     """Run the tests with the oldest packages that both the extras and the test groups accept."""
     session.install("--no-deps", "--require-hashes", "-r", "requirements/minimum.txt")
@@ -25,7 +22,7 @@ def minimum(session: nox.Session) -> None:
     session.run("pytest", *session.posargs)
 
 
-@nox.session(python=PYTHONS)
+@nox.session
 def latest(session: nox.Session) -> None:
     """Run the tests with the newest packages."""
     requirements = nox.project.dependency_groups(PROJECT, "test", "frameworks")
@@ -33,7 +30,7 @@ def latest(session: nox.Session) -> None:
     session.run("pytest", *session.posargs)
 
 
-@nox.session(python=PYTHONS)
+@nox.session
 def latest_sqlalchemy_2_0(session: nox.Session) -> None:
     """Run the tests with the newest SQLAlchemy 2.0, whose private names the adapter also uses."""
     requirements = nox.project.dependency_groups(PROJECT, "test", "frameworks")
@@ -41,7 +38,7 @@ def latest_sqlalchemy_2_0(session: nox.Session) -> None:
     session.run("pytest", *session.posargs)
 
 
-@nox.session(python=PYTHONS)
+@nox.session
 def latest_grpc(session: nox.Session) -> None:
     """Run the RocketMQ gRPC tests, which need a separate environment."""
     requirements = nox.project.dependency_groups(PROJECT, "test")

@@ -17,7 +17,6 @@ concurrency:
 
 env:
   PIP_DISABLE_PIP_VERSION_CHECK: "1"
-  PYTHON: python3 # the job's version, not the distribution's
 
 # Actions follow their major version tags.
 jobs:
@@ -30,24 +29,20 @@ jobs:
           fetch-depth: 0
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: make check
       - name: require a changelog fragment
         if: github.event_name == 'pull_request'
         run: .venv/bin/towncrier check --compare-with "origin/${{ github.base_ref }}"
 
   test:
-    name: tests on Python ${{ matrix.python }}
+    name: tests without servers
     runs-on: ubuntu-24.04
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.12", "3.13", "3.14"]
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
       # Separate steps, so that each target has only the packages that it installs.
       - run: make demo
       - run: make test
@@ -65,7 +60,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.12"
+          python-version-file: .python-version
       - run: pip install ".[app,postgresql,rabbitmq,testing]" aiosqlite
       - run: python examples/quickstart.py
       - run: python -m examples.demo
@@ -94,9 +89,9 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: make setup
-      - run: .venv/bin/nox --session minimum-3.11
+      - run: .venv/bin/nox --session minimum
 
   latest:
     name: tests with the newest packages
@@ -106,14 +101,14 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.14"
+          python-version-file: .python-version
       - run: make setup
-      - run: .venv/bin/nox --session latest-3.14 latest_sqlalchemy_2_0-3.14 latest_grpc-3.14
+      - run: .venv/bin/nox --session latest latest_sqlalchemy_2_0 latest_grpc
 
   services:
     name: tests with all servers
     runs-on: ubuntu-24.04
-    container: python:3.11-bookworm
+    container: python:3.14-bookworm
     timeout-minutes: 40
     steps:
       - uses: actions/checkout@v5
@@ -122,7 +117,7 @@ jobs:
   test-all:
     name: slow tests, MySQL and RabbitMQ 4
     runs-on: ubuntu-24.04
-    container: python:3.11-bookworm
+    container: python:3.14-bookworm
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v5
@@ -168,7 +163,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
       - run: make test-extended PHASE=server
 
   wheel:
@@ -177,7 +172,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: make dist # as in a release; the job "test" runs the rest of tests/wheel
 
   docs:
@@ -186,5 +181,5 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: make docs

@@ -9,7 +9,6 @@ permissions: {}
 
 env:
   PIP_DISABLE_PIP_VERSION_CHECK: "1"
-  PYTHON: python3 # the job's version, not the distribution's
 
 # Actions follow their major version tags. The jobs that may publish run no code of this repository.
 jobs:
@@ -25,7 +24,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - name: check the tag, and make the README's links absolute
         run: python3 -m tests.tooling.release "$GITHUB_REPOSITORY" "$GITHUB_REF_NAME"
       - run: make dist
@@ -47,7 +46,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: make docs
       - uses: actions/upload-pages-artifact@v5
         with:

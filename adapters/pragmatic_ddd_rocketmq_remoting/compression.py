@@ -9,8 +9,6 @@ from typing import NamedTuple
 _LZ4_MAGIC = b"\x04\x22\x4d\x18"
 _ZSTANDARD_MAGIC = b"\x28\xb5\x2f\xfd"
 _ZLIB_OR_GZIP = zlib.MAX_WBITS | 32
-# Four bytes of Zstandard can expand to 128 KiB, so one step adds at most 2 MiB.
-_ZSTANDARD_STEP_BYTES = 64
 
 
 class _Output(NamedTuple):
@@ -57,7 +55,10 @@ def _read_lz4(body: bytes, max_bytes: int) -> _Output:
     try:
         import lz4.frame
     except ImportError as error:
-        raise _missing_package("LZ4", "lz4") from error
+        raise ValueError(
+            "the body is compressed with LZ4, which needs the lz4 package: "
+            'in the clone of pragmatic-ddd, run pip install ".[rocketmq-compression]"'
+        ) from error
     stream = lz4.frame.LZ4FrameDecompressor()
     try:
         content = stream.decompress(body, max_bytes + 1)
@@ -68,25 +69,15 @@ def _read_lz4(body: bytes, max_bytes: int) -> _Output:
 
 def _read_zstandard(body: bytes, max_bytes: int) -> _Output:
     try:
-        import zstandard
+        from compression import zstd
     except ImportError as error:
-        raise _missing_package("Zstandard", "zstandard") from error
-    # This interface has no output limit, so it gets the input in small steps. The package's
-    # stream reader has a limit, but does not report truncation.
-    stream = zstandard.ZstdDecompressor().decompressobj()
-    content = bytearray()
-    position = 0
+        raise ValueError(
+            "the body is compressed with Zstandard, but this Python was built without its module "
+            "compression.zstd"
+        ) from error
+    stream = zstd.ZstdDecompressor()
     try:
-        while position < len(body) and not stream.eof and len(content) <= max_bytes:
-            content += stream.decompress(body[position : position + _ZSTANDARD_STEP_BYTES])
-            position += _ZSTANDARD_STEP_BYTES
-    except zstandard.ZstdError as error:
+        content = stream.decompress(body, max_bytes + 1)
+    except zstd.ZstdError as error:
         raise ValueError(f"the Zstandard body is corrupt ({error})") from error
-    return _Output(bytes(content), stream.eof, bool(stream.unused_data) or position < len(body))
-
-
-def _missing_package(format_name: str, package: str) -> ValueError:
-    return ValueError(
-        f"the body is compressed with {format_name}, which needs the {package} package: "
-        'in the clone of pragmatic-ddd, run pip install ".[rocketmq-compression]"'
-    )
+    return _Output(content, stream.eof, bool(stream.unused_data))
