@@ -32,7 +32,7 @@ class Order(Base, Versioned, AggregateRoot, name="shop.order"):
     paid: orm.Mapped[bool]
 
     @classmethod
-    def place(cls, order_id: str, total_cents: int) -> "Order":
+    def place(cls, order_id: str, total_cents: int) -> Order:
         order = cls(id=order_id, total_cents=total_cents, paid=False)
         order.collect_event(OrderPlaced(aggregate_id=order_id, total_cents=total_cents))
         return order

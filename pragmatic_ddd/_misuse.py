@@ -27,11 +27,11 @@ class MisuseLog:
         log.logged_at = scope.logged_at if scope else {}
         return log
 
-    def always(self, code: str) -> "Report":
+    def always(self, code: str) -> Report:
         """Return a report that is logged each time."""
         return self.once(code, "any", every=0)
 
-    def once(self, code: str, *subject: Hashable, every: float = math.inf) -> "Report":
+    def once(self, code: str, *subject: Hashable, every: float = math.inf) -> Report:
         """Return a report that is logged once in ``every`` seconds per subject, or else text."""
         return Report(self, code, subject, every)
 

@@ -1,7 +1,7 @@
 """Awaitable forms of the synchronous repository, materializer, id generators and reconciler."""
 
 from collections.abc import Awaitable, Callable
-from typing import Any, Generic, ParamSpec, Protocol, TypeVar, cast
+from typing import Any, Protocol, cast
 
 import attrs
 import sqlalchemy as sa
@@ -18,14 +18,8 @@ from pragmatic_ddd_sqlalchemy import Repository, SqlAlchemyProjectionMaterialize
 from pragmatic_ddd_sqlalchemy.errors import conflicts_translated, translated
 from pragmatic_ddd_sqlalchemy.session.structure.loading import load_whole
 
-AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
-SavedT_contra = TypeVar("SavedT_contra", bound=AggregateRoot, contravariant=True)
-ViewT = TypeVar("ViewT", bound=attrs.AttrsInstance)
-P = ParamSpec("P")
-T = TypeVar("T")
 
-
-async def run_sync(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+async def run_sync[**P, T](function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
     """Call synchronous code that uses an ``AsyncEngine``, such as an id generator's ``next_id``.
 
     Like ``AsyncSession.run_sync``, it stays on the event loop, which runs other tasks while the
@@ -35,7 +29,7 @@ async def run_sync(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwarg
     return synchronous_result("function", result)
 
 
-def with_children(session: Session, found: T) -> T:
+def with_children[T](session: Session, found: T) -> T:
     """Complete an aggregate that was found, because async code cannot load lazily."""
     if isinstance(found, AggregateRoot):
         with translated(), conflicts_translated():
@@ -43,14 +37,14 @@ def with_children(session: Session, found: T) -> T:
     return found
 
 
-class IAsyncRepository(Protocol[SavedT_contra]):
+class IAsyncRepository[SavedT: AggregateRoot](Protocol):
     """The methods of ``IRepository`` that a unit of work calls, as coroutines."""
 
-    def save(self, aggregate: SavedT_contra, /) -> Awaitable[None]:
+    def save(self, aggregate: SavedT, /) -> Awaitable[None]:
         """Insert or update the aggregate, and advance its version."""
         ...
 
-    def remove(self, aggregate: SavedT_contra, /) -> Awaitable[None]:
+    def remove(self, aggregate: SavedT, /) -> Awaitable[None]:
         """Delete the aggregate."""
         ...
 
@@ -82,7 +76,7 @@ class _AwaitingRepository:
         return lambda argument: await_only(getattr(self._repository, name)(argument))
 
 
-class AsyncRepository(Generic[AggregateT]):
+class AsyncRepository[AggregateT: AggregateRoot]:
     """``Repository`` for an ``AsyncSession``, with the errors of ``IRepository``.
 
     Subclass it to add queries, or use it as it is::
@@ -129,7 +123,7 @@ class AsyncRepository(Generic[AggregateT]):
         return await run_sync(self._sync.current_version, aggregate_id)
 
 
-class AsyncProjectionMaterializer(Generic[ViewT]):
+class AsyncProjectionMaterializer[ViewT: attrs.AttrsInstance]:
     """``SqlAlchemyProjectionMaterializer`` for an ``AsyncSession``, with the same arguments."""
 
     def __init__(

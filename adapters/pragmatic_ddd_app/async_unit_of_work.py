@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 from collections.abc import Callable
 from types import TracebackType
-from typing import TYPE_CHECKING, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Self, cast
 
 import attrs
 from sqlalchemy.ext.asyncio import AsyncSession
@@ -16,9 +16,6 @@ from pragmatic_ddd_sqlalchemy import SqlAlchemyUnitOfWork
 from pragmatic_ddd_sqlalchemy.errors import unwrapped_translated
 from pragmatic_ddd_sqlalchemy.primitives.event_loops import uninterrupted
 from pragmatic_ddd_sqlalchemy.session.tracking.session import OutboxSession
-
-AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
-T = TypeVar("T")
 
 _COMMIT_WAIT_SECONDS = 1.0
 
@@ -53,7 +50,9 @@ class AsyncUnitOfWork:
     def _new_work(self) -> SqlAlchemyUnitOfWork:
         return SqlAlchemyUnitOfWork(self.session.sync_session)
 
-    async def get(self, aggregate_type: type[AggregateT], aggregate_id: object) -> AggregateT:
+    async def get[AggregateT: AggregateRoot](
+        self, aggregate_type: type[AggregateT], aggregate_id: object
+    ) -> AggregateT:
         """Load an aggregate with its children, or raise ``AggregateNotFoundError``."""
         work = self._work
         return await self._run(
@@ -68,7 +67,7 @@ class AsyncUnitOfWork:
         """Remove a loaded aggregate on commit. Its events are still published."""
         self._work.remove(aggregate)
 
-    def register(
+    def register[AggregateT: AggregateRoot](
         self,
         aggregate: AggregateT,
         *,
@@ -93,7 +92,7 @@ class AsyncUnitOfWork:
         """
         await self._run_commit(self._work.commit)
 
-    async def _run_commit(self, call: Callable[[], T]) -> T:
+    async def _run_commit[T](self, call: Callable[[], T]) -> T:
         commit = asyncio.ensure_future(self._run(call))
         try:
             return await asyncio.shield(commit)
@@ -134,6 +133,6 @@ class AsyncUnitOfWork:
         # Shielded, so that a cancelled task still releases its locks and its connection.
         await asyncio.shield(self._run(lambda: self._work.__exit__(kind, error, traceback)))
 
-    async def _run(self, call: Callable[[], T]) -> T:
+    async def _run[T](self, call: Callable[[], T]) -> T:
         with unwrapped_translated():
             return await self.session.run_sync(lambda _: call())

@@ -19,7 +19,7 @@ from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener, rem
 from pragmatic_ddd_sqlalchemy.instrumentation.methods import override_methods
 from pragmatic_ddd_sqlalchemy.session.lost_events import watcher
 
-_current: ContextVar["_Scope | None"] = ContextVar("closed_sessions", default=None)
+_current: ContextVar[_Scope | None] = ContextVar("closed_sessions", default=None)
 
 
 @contextlib.contextmanager

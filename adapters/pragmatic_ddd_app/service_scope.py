@@ -59,7 +59,7 @@ _OPAQUE_PACKAGES = frozenset(
 CallValues = Mapping[type, Callable[[], object]]
 Create = Callable[[punq.Container], object]
 
-_checks: "WeakKeyDictionary[punq.Container, SingletonCheck]" = WeakKeyDictionary()
+_checks: WeakKeyDictionary[punq.Container, SingletonCheck] = WeakKeyDictionary()
 _children_with_singletons: list[punq.Container] = []
 
 
@@ -121,7 +121,7 @@ class SingletonCheck:
     _lock: contextlib.AbstractContextManager[object] = attrs.Factory(threading.RLock)
 
     @staticmethod
-    def of(container: punq.Container) -> "SingletonCheck":
+    def of(container: punq.Container) -> SingletonCheck:
         """Return the check that all handlers of a container share."""
         return _checks.get(container) or _checks.setdefault(container, SingletonCheck())
 

@@ -1,6 +1,6 @@
 """Finds the session and the outbox behind an argument that is a session or a unit of work."""
 
-from typing import Any, TypeAlias, cast
+from typing import Any, cast
 
 from sqlalchemy.ext.asyncio import (
     AsyncSession,
@@ -16,8 +16,8 @@ from pragmatic_ddd_sqlalchemy import SqlAlchemyOutbox
 from pragmatic_ddd_sqlalchemy.session.commit.attachment import adopt_idle
 from pragmatic_ddd_sqlalchemy.session.tracking.session import OutboxSession
 
-AnySession: TypeAlias = Session | AsyncSession | scoped_session[Any] | async_scoped_session[Any]
-SessionOrUnitOfWork: TypeAlias = AnySession | IUnitOfWork | AsyncUnitOfWork
+type AnySession = Session | AsyncSession | scoped_session[Any] | async_scoped_session[Any]
+type SessionOrUnitOfWork = AnySession | IUnitOfWork | AsyncUnitOfWork
 
 
 def sync_session_of(transaction: object) -> Session:

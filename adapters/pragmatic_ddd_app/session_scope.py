@@ -4,7 +4,7 @@ import contextlib
 import functools
 from collections.abc import Iterator
 from contextvars import ContextVar
-from typing import Any, TypeAlias
+from typing import Any
 
 import attrs
 import sqlalchemy as sa
@@ -32,11 +32,11 @@ from pragmatic_ddd_sqlalchemy.session.lost_events.connection_commits import (
 )
 from pragmatic_ddd_sqlalchemy.session.lost_events.unstored import OWNED_BY_HANDLER
 
-ScopedSession: TypeAlias = scoped_session[Any] | async_scoped_session[Any]
+type ScopedSession = scoped_session[Any] | async_scoped_session[Any]
 
 _IN_ATTEMPT = "pragmatic_ddd.in_attempt"  # a key in ``Session.info``
 
-_current: ContextVar["_Attempt | None"] = ContextVar("session_scope", default=None)
+_current: ContextVar[_Attempt | None] = ContextVar("session_scope", default=None)
 
 
 @attrs.frozen

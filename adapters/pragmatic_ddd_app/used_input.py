@@ -9,13 +9,13 @@ import functools
 import io
 import itertools
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 from pragmatic_ddd.domain.model import is_pydantic_model
 from pragmatic_ddd_app.contents import COLLECTIONS, fields_of, without_scalars
 
 # Returns what a retry must find unchanged. Any: each reader is for certain classes.
-_Reader: TypeAlias = Callable[[Any], list[object]]
+type _Reader = Callable[[Any], list[object]]
 
 # A closure can hold a whole cache, whose size must not slow each command down.
 _MAX_HELD_OBJECTS = 100
@@ -159,7 +159,7 @@ def _file_position(file: io.IOBase) -> list[object]:
         if file.closed or not file.readable():
             return [file.closed]
         return [file.tell()]
-    except (OSError, ValueError):  # a pipe, or a text file in the middle of a loop
+    except OSError, ValueError:  # a pipe, or a text file in the middle of a loop
         return _iterator_position(file)
 
 

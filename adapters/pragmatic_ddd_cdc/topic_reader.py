@@ -104,9 +104,7 @@ class TopicReader:
             for partition, end in ends.items()
         }
 
-    def read(
-        self, starts: Offsets, ends: Offsets, seconds: float
-    ) -> Generator[ReadBatch, None, None]:
+    def read(self, starts: Offsets, ends: Offsets, seconds: float) -> Generator[ReadBatch]:
         """Yield the committed records from ``starts`` to at least ``ends``, for a limited time."""
         unread, deadline = set(starts), time.monotonic() + seconds
         with self._connected({topic for topic, _ in starts}) as (_, consumer):
@@ -227,5 +225,5 @@ def _unpack(records: list[Message]) -> tuple[list[str], Offsets]:
 def _headers(record: Message) -> Mapping[str, object]:
     try:
         return dict(record.headers() or ())
-    except (UnicodeDecodeError, SystemError):  # another producer's header name is not UTF-8
+    except UnicodeDecodeError, SystemError:  # another producer's header name is not UTF-8
         return {}

@@ -122,7 +122,7 @@ def status(
     """
     try:
         deadline = time.monotonic() + duration(wait).total_seconds()
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         problem = f"--wait: expected a duration such as 30s or 5min, got {wait!r}"
         raise CommandError(problem, USAGE_ERROR) from None
     options.check_unit("--wait", wait)
@@ -207,7 +207,7 @@ def remove(
 
 
 @contextlib.contextmanager
-def _connector(command: str, app: str | None) -> Iterator["CdcConnector"]:
+def _connector(command: str, app: str | None) -> "Iterator[CdcConnector]":
     if not (name := app or os.environ.get(APP_VARIABLE)):
         problem = f"cdc {command} needs --app MODULE:NAME, which defines the table and the topics"
         raise CommandError(problem, USAGE_ERROR)

@@ -111,11 +111,11 @@ def _declared(target: Target, column: str) -> set[str]:
     return {event.name for event in catalogue_of(target.app).events}
 
 
-def _newest(table: sa.Table, column: str) -> "sa.Select[Any]":
+def _newest(table: sa.Table, column: str) -> sa.Select[Any]:
     return sa.select(table.c[column]).order_by(table.c.id.desc())
 
 
-def _sample(target: Target, queries: Iterable["sa.Select[Any]"]) -> set[str]:
+def _sample(target: Target, queries: Iterable[sa.Select[Any]]) -> set[str]:
     return target.transaction(
         lambda connection: {
             name for query in queries for name in connection.scalars(query.limit(_SAMPLE_SIZE))

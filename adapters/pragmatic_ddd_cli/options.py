@@ -145,7 +145,7 @@ def parse_time(
             return parse_instant(text, is_end=option == "--until")
         check_unit(option, text, deletes=deletes)
         return now() - age
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise CommandError(
             f"{option}: expected a time such as 2026-03-14T15:09:00Z, or an age such as 30min, 2h "
             f"or 7d, got {short_repr(text)}",

@@ -1,15 +1,12 @@
 """Reads of tables that may belong to another service."""
 
 from collections.abc import Callable
-from typing import TypeVar
 
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd_sqlalchemy.errors import is_permission_error
 
-T = TypeVar("T")
 
-
-def if_permitted(read: Callable[[], T]) -> T | None:
+def if_permitted[T](read: Callable[[], T]) -> T | None:
     """Return what ``read`` returns, or ``None`` if the user may not read its tables."""
     try:
         return read()

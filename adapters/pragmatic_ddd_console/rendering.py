@@ -211,6 +211,6 @@ class Visit:
             return None
         try:
             return parse_instant(value, is_end=name == "until")
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             problem = f"{name} must be a time such as 2026-03-14T15:09, got {short_repr(value)}"
             raise bad_request(problem) from None

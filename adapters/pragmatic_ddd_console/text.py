@@ -84,7 +84,7 @@ def payload(content: bytes) -> Payload:
     source = shown.decode(errors="backslashreplace")
     try:
         json.loads(source, parse_int=str, parse_float=str)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return Payload(lines(source), len(content), len(shown))
     return Payload(Markup().join(_highlighted(source)), len(content), len(shown))
 

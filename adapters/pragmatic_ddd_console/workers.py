@@ -6,15 +6,12 @@ import datetime as dt
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from http import HTTPStatus
-from typing import TypeVar
 
 from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
 from pragmatic_ddd_console.rendering import Page, Visit
 from pragmatic_ddd_sqlalchemy.store.notifications import store_call
-
-T = TypeVar("T")
 
 _READ_THREADS = 4
 _CHANGE_THREADS = 2
@@ -56,10 +53,10 @@ class Workers:
 
         return respond
 
-    async def change(self, work: Callable[[], T]) -> T:
+    async def change[T](self, work: Callable[[], T]) -> T:
         """Return the result of ``work``. Once started, it finishes even if the request ends."""
         return await _run(self._changes, work)
 
 
-async def _run(pool: ThreadPoolExecutor, work: Callable[[], T]) -> T:
+async def _run[T](pool: ThreadPoolExecutor, work: Callable[[], T]) -> T:
     return await asyncio.wrap_future(pool.submit(contextvars.copy_context().run, work))

@@ -15,7 +15,7 @@ import logging
 import re
 import time
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import attrs
 from confluent_kafka import KafkaError, KafkaException
@@ -60,8 +60,8 @@ _VARYING = re.compile(r"\s*\(after .*\)$")
 
 _TIMEOUT_SECONDS = 5.0
 
-OAuthToken: TypeAlias = tuple[str, float] | tuple[str, float, str, dict[str, str]]
-OAuthCallback: TypeAlias = Callable[[str | None], OAuthToken]
+type OAuthToken = tuple[str, float] | tuple[str, float, str, dict[str, str]]
+type OAuthCallback = Callable[[str | None], OAuthToken]
 
 _LATEST_EXPIRY = 1e11  # a later one is in milliseconds, and the token would never be refreshed
 

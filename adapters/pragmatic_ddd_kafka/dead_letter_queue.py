@@ -79,7 +79,7 @@ class KafkaDeadLetterQueue:
         with self._reader() as reader:
             return bool(reader.partitions())
 
-    def read(self) -> Generator[ConsumerDeadLetter, None, None]:
+    def read(self) -> Generator[ConsumerDeadLetter]:
         with contextlib.closing(self._letters()) as letters:
             yield from (letter for letter, _ in letters)
 
@@ -100,7 +100,7 @@ class KafkaDeadLetterQueue:
     def _reader(self) -> contextlib.AbstractContextManager[TopicReader]:
         return open_reader(self.config, self.group, self._topic, self.oauth_callback)
 
-    def _letters(self) -> Generator[_Stored, None, None]:
+    def _letters(self) -> Generator[_Stored]:
         with self._reader() as reader:
             for partition, offsets in reader.offsets().items():
                 records = reader.records(partition, offsets)

@@ -10,7 +10,7 @@
 A timeout counts as an outage if the client reported a connection error during the send.
 """
 
-from typing import Final, TypeAlias
+from typing import Final
 
 from confluent_kafka import KafkaError, KafkaException
 
@@ -97,9 +97,7 @@ class NotConfirmedError(Exception):
     """The broker did not confirm a message. It may or may not have been stored."""
 
 
-SendError: TypeAlias = (
-    RejectedMessageError | RejectedTopicError | UnreachableError | NotConfirmedError
-)
+type SendError = RejectedMessageError | RejectedTopicError | UnreachableError | NotConfirmedError
 
 
 def send_error(error: KafkaError, *, connection_error: str | None) -> SendError:

@@ -58,7 +58,7 @@ class Confirmations:
         if self.count > 0:
             self._waiting.acquire()
 
-    def callback(self, index: int) -> "partial[None]":
+    def callback(self, index: int) -> partial[None]:
         """Return the delivery callback for one record."""
         return partial(self._report, index)
 
@@ -220,7 +220,7 @@ class KafkaProducer:
     _alone: ProducerConnection | None = attrs.field(default=None, init=False)
     _in_flight: int = attrs.field(default=0, init=False)
     # Reentrant: a signal handler may close it while the main thread is just using it.
-    _lock: "threading.RLock" = attrs.field(factory=threading.RLock, init=False, repr=False)
+    _lock: threading.RLock = attrs.field(factory=threading.RLock, init=False, repr=False)
 
     def start(self) -> None:
         """Create the client. The brokers need not be reachable yet. May be retried on failure.

@@ -20,7 +20,7 @@ class CountingMetrics:
     """
 
     last_backlog: Backlog | None = attrs.field(default=None, init=False)
-    _counts: "Counter[tuple[str, _Labels]]" = attrs.field(factory=Counter, init=False)
+    _counts: Counter[tuple[str, _Labels]] = attrs.field(factory=Counter, init=False)
     _lock: threading.Lock = attrs.field(factory=threading.Lock, init=False, repr=False)
 
     def count(self, name: str, **labels: object) -> int:

@@ -255,7 +255,7 @@ class OutboxRows:
         self,
         row: OutboxRow,
         passed_over: set[OutboxRow],
-        cursors: "_Cursors",
+        cursors: _Cursors,
         taken: list[OutboxRow],
     ) -> None:
         """Select a row and the successors that were passed over because they were due earlier."""
@@ -267,7 +267,7 @@ class OutboxRows:
             taken.append(other)
             cursors.advance(row.message.aggregate)
 
-    def _is_next(self, row: OutboxRow, cursors: "_Cursors") -> bool:
+    def _is_next(self, row: OutboxRow, cursors: _Cursors) -> bool:
         lane = self._unsent[row.message.aggregate]
         index, first = (
             cursors.next_of(row.message.aggregate),

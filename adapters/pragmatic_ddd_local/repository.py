@@ -1,7 +1,7 @@
 """An in-memory repository."""
 
 import copy
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import attrs
 
@@ -14,11 +14,9 @@ from pragmatic_ddd.domain.pending import WORK_UNIT_STATE
 from pragmatic_ddd.errors import ConcurrencyError, UnitOfWorkError
 from pragmatic_ddd_local.transactions import InMemoryTransaction, InMemoryTransactionOperations
 
-AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
-
 
 @attrs.define(eq=False)
-class InMemoryRepository(Generic[AggregateT]):
+class InMemoryRepository[AggregateT: AggregateRoot]:
     """Stores aggregates of one type in memory.
 
     Aggregates are copied when loaded and saved, so a change becomes visible only after it is saved
@@ -86,7 +84,7 @@ class InMemoryRepository(Generic[AggregateT]):
             self._check_version(aggregate)
             self._writes().remove(aggregate)
 
-    def _writes(self) -> "_StagedAggregates[AggregateT]":
+    def _writes(self) -> _StagedAggregates[AggregateT]:
         transaction = self.transactions.current
         assert transaction is not None  # noqa: S101  # execute() has opened one
         return transaction.staged_for(self, lambda: _StagedAggregates(self._stored))
@@ -131,7 +129,7 @@ class InMemoryRepository(Generic[AggregateT]):
 
 
 @attrs.define(eq=False)
-class _StagedAggregates(Generic[AggregateT]):
+class _StagedAggregates[AggregateT: AggregateRoot]:
     """One transaction's writes, by aggregate id. ``None`` marks a removal."""
 
     stored: dict[object, AggregateT]
@@ -158,7 +156,7 @@ class _StagedAggregates(Generic[AggregateT]):
             aggregate.version = version
 
 
-def _copy(aggregate: AggregateT) -> AggregateT:
+def _copy[AggregateT: AggregateRoot](aggregate: AggregateT) -> AggregateT:
     """Copy an aggregate, excluding unit of work state such as collected events."""
     copied = object.__new__(type(aggregate))
     state: Any = object.__getstate__(aggregate)  # a pair if it has slots, as pydantic models do

@@ -3,7 +3,7 @@
 import threading
 from abc import abstractmethod
 from collections.abc import Callable
-from typing import Protocol, TypeVar, cast
+from typing import Protocol, cast
 
 import attrs
 
@@ -11,9 +11,6 @@ from pragmatic_ddd.domain.callables import (
     synchronous_result,
 )
 from pragmatic_ddd.errors import UnitOfWorkError
-
-T = TypeVar("T")
-StagedT = TypeVar("StagedT", bound="IStaged")
 
 
 class IStaged(Protocol):
@@ -39,7 +36,9 @@ class InMemoryTransaction:
     is_doomed: bool = attrs.field(default=False, init=False)
     _staged: dict[object, IStaged] = attrs.field(factory=dict, init=False)
 
-    def staged_for(self, participant: object, make: Callable[[], StagedT]) -> StagedT:
+    def staged_for[StagedT: IStaged](
+        self, participant: object, make: Callable[[], StagedT]
+    ) -> StagedT:
         """Return a participant's staged writes, calling ``make`` on first use."""
         if participant not in self._staged:
             self._staged[participant] = make()
@@ -84,7 +83,7 @@ class InMemoryTransactionOperations:
     def is_active(self) -> bool:
         return self.current is not None
 
-    def execute(self, work: Callable[[], T]) -> T:
+    def execute[T](self, work: Callable[[], T]) -> T:
         current = self.current
         if current is None:
             return self._execute_outermost(work)
@@ -98,7 +97,7 @@ class InMemoryTransactionOperations:
         """Return the open transactions of other threads; hold ``lock`` while using them."""
         return [transaction for transaction in self._open if transaction is not self.current]
 
-    def _execute_outermost(self, work: Callable[[], T]) -> T:
+    def _execute_outermost[T](self, work: Callable[[], T]) -> T:
         transaction = InMemoryTransaction()
         with self.lock:
             self._open.append(transaction)

@@ -10,7 +10,7 @@ Both spans are children of the span that was current when the event was stored::
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
-from typing import TypeVar, cast
+from typing import cast
 
 from opentelemetry.trace import TracerProvider
 
@@ -28,8 +28,6 @@ from pragmatic_ddd_opentelemetry.event_manager import (
     TracedPipelinedEventManager,
 )
 from pragmatic_ddd_opentelemetry.spans import Spans
-
-ManagerT = TypeVar("ManagerT", bound=IEventManager)
 
 
 class Tracing:
@@ -104,7 +102,7 @@ class Tracing:
 
         return with_trace_context
 
-    def event_manager(self, manager: ManagerT) -> ManagerT:
+    def event_manager[ManagerT: IEventManager](self, manager: ManagerT) -> ManagerT:
         """Return a proxy that traces the outbox's sends and the subscribers registered through it.
 
         The proxy has all members of the event manager. One that is already traced is returned

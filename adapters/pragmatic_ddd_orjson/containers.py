@@ -187,7 +187,7 @@ def _sorted(items: list[Any]) -> object:
         ordered = sorted(items)
     except TypeError:
         ordered = sorted(items, key=repr)
-    if any(map(eq, ordered, ordered[1:])):
+    if any(map(eq, ordered, ordered[1:], strict=False)):
         return ConversionError("two members serialize to the same JSON, so one would be lost")
     return ordered
 

@@ -57,8 +57,6 @@ from pragmatic_ddd_orjson.scalars import (
 )
 from pragmatic_ddd_orjson.schemas import Definitions, Schema
 
-T = TypeVar("T")
-
 _CONCRETE = "list[...], tuple[..., ...], dict[..., ...], set[...] or frozenset[...]"
 
 
@@ -134,10 +132,10 @@ class ValueCodecs(HookConverter):
             return self._hooks.get(annotation) or self._make_and_cache(annotation)
 
     @overload
-    def codec(self, kind: type[T]) -> ValueCodec[T]: ...
+    def codec[T](self, kind: type[T]) -> ValueCodec[T]: ...
     @overload
     def codec(self, kind: object) -> ValueCodec[Any]: ...  # a union is not a type[T]
-    def codec(self, kind: Annotation) -> ValueCodec[T]:
+    def codec[T](self, kind: Annotation) -> ValueCodec[T]:
         """Return a codec that converts values of one type in the same format as event fields.
 
         Args:

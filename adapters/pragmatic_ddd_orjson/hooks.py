@@ -153,7 +153,7 @@ def origin_of(annotation: Annotation) -> Annotation:
 
 
 def is_type_alias(annotation: Annotation) -> bool:
-    """Return whether it was declared by a ``type`` statement, which needs Python 3.12."""
+    """Return whether it was declared by a ``type`` statement, or by its backport."""
     return type(annotation).__name__ == "TypeAliasType"
 
 

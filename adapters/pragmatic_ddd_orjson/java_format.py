@@ -370,5 +370,5 @@ def _zone(timezone: str | dt.tzinfo | None) -> dt.tzinfo | None:
     check_type("timezone", timezone, str)
     try:
         return zoneinfo.ZoneInfo(timezone)
-    except (KeyError, OSError, ValueError):
+    except KeyError, OSError, ValueError:
         raise ValueError(f"expected a timezone such as Asia/Shanghai, got {timezone!r}") from None

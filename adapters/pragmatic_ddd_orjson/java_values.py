@@ -111,7 +111,7 @@ class JavaValues:
             return raw if member is None else self.codecs.hooks(kind).write(member)
         try:
             return self._read_scalar(raw, kind)
-        except (ArithmeticError, KeyError, OSError, TypeError, ValueError):
+        except ArithmeticError, KeyError, OSError, TypeError, ValueError:
             raise unexpected(raw, getattr(kind, "__name__", "another value")) from None
 
     def read_members(

@@ -297,7 +297,7 @@ def _validated(model: Annotation, values: dict[str, object]) -> object:
             return model(**values)
         # Not model_validate(), whose override in SQLModel does not accept these options.
         return model.__pydantic_validator__.validate_python(values, **options)
-    except (RecursionError, MemoryError):
+    except RecursionError, MemoryError:
         raise
     except Exception as error:
         raise _rejection(model, error) from error

@@ -52,7 +52,7 @@ class Rebuilder:
                 field.name: self.hooks[field.name].read(raw[field.name], field.type)
                 for field in self.fields
             }
-        except (ConversionError, orjson.JSONEncodeError):
+        except ConversionError, orjson.JSONEncodeError:
             return {}  # the fault of a nested value, and not of this constructor
         # Written anew, so that what a nested class changes is not attributed to this one.
         given = {name: self._write(name, value) for name, value in values.items()}

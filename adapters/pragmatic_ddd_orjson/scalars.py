@@ -317,13 +317,13 @@ def _choice_hooks(encoded: dict[tuple[type, object], object], name: str) -> Hook
     def write(value: object) -> object:
         try:
             return encoded[type(value), value]
-        except (KeyError, TypeError):  # a list or a dict has no hash
+        except KeyError, TypeError:  # a list or a dict has no hash
             return unwritable(value, name)
 
     def read(raw: object, _: object) -> object:
         try:
             return choices[type(raw), raw]
-        except (KeyError, TypeError):
+        except KeyError, TypeError:
             raise unexpected(raw, name) from None
 
     def describe(_: Definitions) -> Schema:
@@ -357,7 +357,7 @@ def _flag_hooks(kind: type[enum.Flag]) -> Hooks:
         )
         try:
             kind(1 << mask.bit_length())  # an IntFlag accepts unknown bits
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             schema[BITS] = [bit for bit in range(mask.bit_length()) if mask >> bit & 1]
         return schema
 

@@ -125,7 +125,7 @@ class OrjsonEventSerializer:
                 orjson.dumps(
                     [self.registry.codecs.hooks(field.type).write(vars(event)[field.name])]
                 )
-            except (orjson.JSONEncodeError, RecursionError):
+            except orjson.JSONEncodeError, RecursionError:
                 return ConversionError(TOO_DEEP, field.name)
         return None
 

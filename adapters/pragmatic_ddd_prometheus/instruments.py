@@ -192,7 +192,7 @@ class Instruments:
         self.sends = functools.lru_cache(_CACHED_SERIES)(self._send_series)
         self.calls = functools.lru_cache(_CACHED_SERIES)(self._call_series)
 
-    def _send_series(self, event_type: str, path: str) -> "Series":
+    def _send_series(self, event_type: str, path: str) -> Series:
         labels = self.event_types.value(event_type), path
         return Series(
             succeeded=self._sends.labels(*labels, "success"),
@@ -200,7 +200,7 @@ class Instruments:
             dead_letters=self.outbox_dead_letters.labels(labels[0]),
         )
 
-    def _call_series(self, event_type: str, subscriber: str) -> "Series":
+    def _call_series(self, event_type: str, subscriber: str) -> Series:
         labels = self.event_types.value(event_type), self._subscribers.value(subscriber)
         return Series(
             succeeded=self._calls.labels(*labels, "success"),
@@ -242,7 +242,7 @@ class BoundedLabel:
 
 
 # A registry rejects a second collector with the same name.
-_created: "WeakKeyDictionary[CollectorRegistry, Instruments]" = WeakKeyDictionary()
+_created: WeakKeyDictionary[CollectorRegistry, Instruments] = WeakKeyDictionary()
 _lock = threading.Lock()
 
 

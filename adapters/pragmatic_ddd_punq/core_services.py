@@ -13,7 +13,6 @@ For example::
 
 import threading
 from collections.abc import Callable, Sequence
-from typing import Generic, TypeVar
 
 import attrs
 import punq
@@ -42,7 +41,6 @@ from pragmatic_ddd.ports import (
 )
 
 _misuse = MisuseLog(__name__)
-ServiceT = TypeVar("ServiceT")
 
 
 _PORTS = (IOutboxStore, IEventManager, IEventSerializer)
@@ -164,11 +162,11 @@ def registered_provider(container: punq.Container, service: type) -> object | No
 
 
 @attrs.define(eq=False)
-class _Once(Generic[ServiceT]):
+class _Once[ServiceT]:
     """A thread-safe lazy value. punq creates a singleton twice if it is resolved concurrently."""
 
     factory: Callable[[], ServiceT]
-    lock: "threading.RLock"
+    lock: threading.RLock
     _created: list[ServiceT] = attrs.field(factory=list, init=False)
 
     def get(self) -> ServiceT:

@@ -65,7 +65,7 @@ class _Content:
     values: dict[str, object] = attrs.field(eq=False)
 
     @classmethod
-    def of(cls, event: DomainEvent, ignored: Collection[str]) -> "_Content":
+    def of(cls, event: DomainEvent, ignored: Collection[str]) -> _Content:
         kind: Any = type(event)
         fields = [field for field in attrs.fields(kind) if field.eq and field.name not in ignored]
         values = {field.name: getattr(event, field.name) for field in fields}

@@ -17,23 +17,23 @@ _OPTIONS = {
 }
 
 
-def pytest_addoption(parser: "pytest.Parser") -> None:
+def pytest_addoption(parser: pytest.Parser) -> None:
     """Declare the options."""
     for name, (_, description) in _OPTIONS.items():
         parser.addini(name, description, type="bool", default=False)
 
 
-def pytest_load_initial_conftests(early_config: "pytest.Config") -> None:
+def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
     """Apply them early, because importing a ``conftest.py`` may start the application."""
     _apply(early_config)
 
 
-def pytest_configure(config: "pytest.Config") -> None:
+def pytest_configure(config: pytest.Config) -> None:
     """Apply them if a ``conftest.py`` loads the plugin, which is too late for the hook above."""
     _apply(config)
 
 
-def _apply(config: "pytest.Config") -> None:
+def _apply(config: pytest.Config) -> None:
     for name, (flag, _) in _OPTIONS.items():
         if config.getini(name):
             from pragmatic_ddd import _test_run  # other suites must not load the library

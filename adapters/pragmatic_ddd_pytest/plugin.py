@@ -66,7 +66,7 @@ def outbox_tester() -> Iterator[Callable[..., Any]]:
 
 
 @pytest.hookimpl(hookwrapper=True)
-def pytest_fixture_setup(request: "pytest.FixtureRequest") -> Generator[None, Any, None]:
+def pytest_fixture_setup(request: pytest.FixtureRequest) -> Generator[None, Any]:
     """Note when a test's own fixtures begin. Shared fixtures cannot depend on its tester."""
     if request.scope == "function":
         vars(request.node).setdefault(_STARTED_AT, time.perf_counter())
@@ -77,7 +77,7 @@ def pytest_fixture_setup(request: "pytest.FixtureRequest") -> Generator[None, An
 
 
 @pytest.hookimpl(hookwrapper=True)
-def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, None]:
+def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any]:
     """Report what ``check_stored`` has found as the test's failure, not as a teardown error."""
     __tracebackhide__ = True
     outcome = yield
@@ -90,7 +90,7 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, None]:
 
 
 @pytest.hookimpl(hookwrapper=True)  # not wrapper=, because every version of pytest loads the plugin
-def pytest_runtest_teardown(item: pytest.Item) -> Generator[None, Any, None]:
+def pytest_runtest_teardown(item: pytest.Item) -> Generator[None, Any]:
     """Restart paused applications after all fixtures, because one may hold a database lock."""
     vars(item).pop(_STARTED_AT, None)  # a plugin may run the test again
     testers = (getattr(item, "funcargs", None) or {}).get("outbox_tester")

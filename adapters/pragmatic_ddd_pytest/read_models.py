@@ -3,7 +3,6 @@
 import contextlib
 import random
 from collections.abc import Callable, Collection, Iterator, Sequence
-from typing import TypeAlias
 
 import attrs
 import sqlalchemy as sa
@@ -16,8 +15,8 @@ from pragmatic_ddd_pytest.joining import sessions_joined_to
 from pragmatic_ddd_pytest.rows import RecordedRows
 from pragmatic_ddd_sqlalchemy.read_models.emptying import delete_rows
 
-_Row: TypeAlias = tuple[str, dict[str, object]]  # the table's name, and the values
-_Order: TypeAlias = tuple[int, ...]  # indexes of the events
+type _Row = tuple[str, dict[str, object]]  # the table's name, and the values
+type _Order = tuple[int, ...]  # indexes of the events
 
 _MAX_ORDERS = 12
 _SHUFFLES = 100

@@ -8,7 +8,6 @@ import asyncio
 import contextlib
 import datetime as dt
 from collections.abc import Callable, Iterator, Sequence
-from typing import TypeVar
 from weakref import WeakSet
 
 import attrs
@@ -39,8 +38,6 @@ from pragmatic_ddd_sqlalchemy.store.internals import IInserter
 
 _logger = get_logger(__name__)
 
-T = TypeVar("T")
-
 
 @attrs.define(eq=False)
 class RecordedRows:
@@ -56,7 +53,7 @@ class RecordedRows:
     _inserter: IInserter = attrs.field(init=False)
     _inserted: dict[int, StoredMessage] = attrs.field(factory=dict, init=False)
     _sent: set[str] = attrs.field(factory=set, init=False)
-    _begun: "WeakSet[sa.Connection]" = attrs.field(factory=WeakSet, init=False)
+    _begun: WeakSet[sa.Connection] = attrs.field(factory=WeakSet, init=False)
     _used_pool: sa.Pool | None = attrs.field(default=None, init=False)
 
     @property
@@ -207,7 +204,7 @@ class Transactions:
     shortcuts: Shortcuts = NO_SHORTCUTS  # they would read the database's clock
     locks_database: bool = False  # reads and writes use the same transaction
 
-    def write(self, work: Callable[[sa.Connection], T]) -> T:
+    def write[T](self, work: Callable[[sa.Connection], T]) -> T:
         engine = self.rows.outbox_store.engine
         with translated(table=self.table), self.rows.transaction(engine) as connection:
             return work(connection)

@@ -33,7 +33,7 @@ class RedirectedSequences:
     # A rollback restores a sequence's row, but must not release its ids.
     _last_ids: dict[tuple[str, str], int] = attrs.field(factory=dict, init=False)
     _lock: threading.Lock = attrs.field(factory=threading.Lock, init=False)
-    _threads: "WeakKeyDictionary[sa.Connection, int]" = attrs.field(
+    _threads: WeakKeyDictionary[sa.Connection, int] = attrs.field(
         factory=WeakKeyDictionary, init=False
     )
 

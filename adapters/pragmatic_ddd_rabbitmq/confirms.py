@@ -81,7 +81,7 @@ class Call:
     changed: threading.Event = attrs.field(factory=threading.Event)
     thread: int = attrs.field(factory=threading.get_ident)
 
-    def take(self, publication: "Publication") -> None:
+    def take(self, publication: Publication) -> None:
         """Add a publication to those that this call waits for."""
         if publication.result is None and publication.call is not self:
             publication.call = self

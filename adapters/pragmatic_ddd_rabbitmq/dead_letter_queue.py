@@ -83,7 +83,7 @@ class RabbitMqDeadLetterQueue:
         with self._snapshot() as snapshot:
             return snapshot.exists
 
-    def read(self) -> Generator[ConsumerDeadLetter, None, None]:
+    def read(self) -> Generator[ConsumerDeadLetter]:
         with self._snapshot() as snapshot:
             snapshot.release()  # a slow caller must not block other operators
             yield from (letter for letter, _ in _letters(snapshot))

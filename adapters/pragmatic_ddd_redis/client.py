@@ -8,7 +8,7 @@ import datetime as dt
 import threading
 import time
 from collections.abc import Callable, Sequence
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
 import attrs
 import redis
@@ -23,8 +23,8 @@ from pragmatic_ddd_redis.errors import (
     is_from_replica,
 )
 
-Command: TypeAlias = Sequence[bytes | str | int]
-Exchange: TypeAlias = Callable[[Sequence[Command]], list[object]]
+type Command = Sequence[bytes | str | int]
+type Exchange = Callable[[Sequence[Command]], list[object]]
 
 _RESP2 = 2
 _SHORT_BYTES = 256

@@ -60,7 +60,7 @@ class RedisDeadLetterQueue:
                 return False
         return True
 
-    def read(self) -> Generator[ConsumerDeadLetter, None, None]:
+    def read(self) -> Generator[ConsumerDeadLetter]:
         with self._connected() as connections:
             yield from (letter for letter, _ in self._letters(connections))
 

@@ -50,7 +50,7 @@ class RedisInboxCache:
         ValueError: ``namespace`` is blank, or ``keep`` is less than a millisecond.
     """
 
-    client: "redis.Redis" = attrs.field(validator=of_type(redis.Redis), repr=False)
+    client: redis.Redis = attrs.field(validator=of_type(redis.Redis), repr=False)
     namespace: str = attrs.field(validator=non_blank(), kw_only=True)
     keep: dt.timedelta = attrs.field(
         default=_A_DAY, validator=[of_type(dt.timedelta), attrs.validators.ge(_MILLISECOND)]

@@ -19,7 +19,6 @@ import os
 import struct
 import time
 from collections.abc import Sequence
-from typing import TypeAlias
 
 import attrs
 
@@ -37,7 +36,7 @@ from pragmatic_ddd_rocketmq_remoting.protocol import Response, ResponseCode, sen
 from pragmatic_ddd_rocketmq_remoting.routes import Broker
 from pragmatic_ddd_rocketmq_remoting.validation import RejectedMessageError
 
-Results: TypeAlias = list[SendReceipt | SendError]
+type Results = list[SendReceipt | SendError]
 
 MAX_BATCH_BYTES = 1024 * 1024  # a broker applies its limit for one body, 4 MiB, to a whole batch
 USABLE_TOPIC_TYPES = ("FIFO", "NORMAL")
@@ -76,7 +75,7 @@ class Run:
     is_delayed: bool
 
     @classmethod
-    def of(cls, messages: Sequence[OutgoingMessage], results: Results) -> "Run":
+    def of(cls, messages: Sequence[OutgoingMessage], results: Results) -> Run:
         """Encode the first message, and those that follow it as far as they fit one batch."""
         entries: list[tuple[bytes, bytes]] = []
         key = encode_properties({SHARDING_KEY: messages[0].sharding_key})
@@ -122,12 +121,12 @@ class SendBatch:
         self.runs.append(run)
         self.size_bytes += run.size_bytes
 
-    def first_messages(self) -> list["SendBatch"]:
+    def first_messages(self) -> list[SendBatch]:
         """Return a request for the first message of each run."""
         singles = (attrs.evolve(run, entries=run.entries[:1]) for run in self.runs)
         return [attrs.evolve(self, runs=[run], size_bytes=run.size_bytes) for run in singles]
 
-    def for_topic_type(self, topic_type: str) -> list["SendBatch"]:
+    def for_topic_type(self, topic_type: str) -> list[SendBatch]:
         """Return the requests that a proxy accepts for a FIFO or NORMAL topic."""
         typed = attrs.evolve(self, topic_type=topic_type)
         if topic_type == "NORMAL":
@@ -173,7 +172,7 @@ def offset_or_error(response: Response, broker: Broker) -> int | SendError:
     if response.code == ResponseCode.SUCCESS:
         try:
             return int(response.fields["queueOffset"])
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             return NotConfirmedError(f"{broker}: the response has no valid queueOffset")
     return _error(response, broker)
 

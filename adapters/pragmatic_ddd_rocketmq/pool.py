@@ -7,18 +7,15 @@ from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import TypeVar
 
 import attrs
 
 from pragmatic_ddd_rocketmq_remoting.connection import Address, Connection
 
-ResultT = TypeVar("ResultT")
-
 _MAX_IDLE_SECONDS = 60.0  # brokers close a connection after 120 s; firewalls may drop it silently
 
 
-def in_background(work: Callable[[], ResultT]) -> Future[ResultT]:
+def in_background[ResultT](work: Callable[[], ResultT]) -> Future[ResultT]:
     """Run ``work`` in a new daemon thread, or in this one if no thread can be started."""
     future: Future[ResultT] = Future()
 

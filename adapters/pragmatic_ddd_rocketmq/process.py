@@ -19,7 +19,7 @@ import queue
 import sys
 import threading
 from collections.abc import Callable
-from typing import Any, Generic, NoReturn, Protocol, TypeVar
+from typing import Any, NoReturn, Protocol
 
 import attrs
 
@@ -28,7 +28,6 @@ from pragmatic_ddd.application.background.process import call_at_exit
 from pragmatic_ddd_rocketmq.errors import RocketMqStartError
 
 _logger = get_logger(__name__)
-ResultT = TypeVar("ResultT")
 
 _POLL_SECONDS = 1.0
 
@@ -38,11 +37,11 @@ class HelperEndedError(Exception):
 
 
 @attrs.define(eq=False)
-class _Task(Generic[ResultT]):
+class _Task[ResultT]:
     """A call and, once ``done`` is released, its result."""
 
     work: Callable[[], ResultT]
-    done: "threading.Lock" = attrs.field(factory=threading.Lock, init=False)
+    done: threading.Lock = attrs.field(factory=threading.Lock, init=False)
     result: ResultT | None = attrs.field(default=None, init=False)
     error: BaseException | None = attrs.field(default=None, init=False)
 
@@ -68,7 +67,7 @@ class HelperThread:
     started during interpreter shutdown.
     """
 
-    _tasks: "queue.SimpleQueue[_Task[Any] | None]" = attrs.field(
+    _tasks: queue.SimpleQueue[_Task[Any] | None] = attrs.field(
         factory=queue.SimpleQueue, init=False
     )
     _has_ended: bool = attrs.field(default=False, init=False)
@@ -81,7 +80,7 @@ class HelperThread:
         """Stop after the queued tasks."""
         self._tasks.put(None)
 
-    def call(self, work: Callable[[], ResultT]) -> ResultT:
+    def call[ResultT](self, work: Callable[[], ResultT]) -> ResultT:
         """Run ``work`` and return its result. A signal handler can interrupt only the wait.
 
         Raises:
@@ -123,7 +122,7 @@ class _Process:
 
     pid: int | None = None
     clients: list[RunningClient] = attrs.field(factory=list)
-    lock: "threading.RLock" = attrs.field(factory=threading.RLock)  # a handler may shut down
+    lock: threading.RLock = attrs.field(factory=threading.RLock)  # a handler may shut down
 
 
 _process = _Process()
@@ -192,7 +191,7 @@ def _end_process() -> None:
     """Arrange to skip the destructors, then close the clients."""
     try:
         leave_without_destructors()
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         status_is_kept = False
     else:
         status_is_kept = True

@@ -122,7 +122,7 @@ class _Idle:
     """The idle producers. Global, because the library's threads are."""
 
     producers: list[StartedProducer] = attrs.field(factory=list)
-    lock: "threading.RLock" = attrs.field(factory=threading.RLock)  # a handler may shut down
+    lock: threading.RLock = attrs.field(factory=threading.RLock)  # a handler may shut down
 
 
 _idle = _Idle()
@@ -252,7 +252,7 @@ class NativeProducer:
     _started: StartedProducer | None = attrs.field(default=None, init=False, repr=False)
     _in_flight: deque[None] = attrs.field(factory=deque, init=False, repr=False)
     # Reentrant: a signal handler may close it while the main thread is just using it.
-    _lock: "threading.RLock" = attrs.field(factory=threading.RLock, init=False, repr=False)
+    _lock: threading.RLock = attrs.field(factory=threading.RLock, init=False, repr=False)
     _helper: HelperThread = attrs.field(factory=HelperThread, init=False, repr=False)
     _pid: int = attrs.field(factory=os.getpid, init=False)
 

@@ -120,12 +120,12 @@ class _Session:
 
     def _exchange(
         self,
-        exchanges: dict[str, "_Exchange"],
+        exchanges: dict[str, _Exchange],
         topic: str,
         route: Route,
         name: str,
         deadline: float,
-    ) -> "_Exchange | NotSentError":
+    ) -> _Exchange | NotSentError:
         """Return the call's exchange with a broker, or the reason not to send it this topic."""
         broker = next(
             (master for master in route.masters if master.name == name and master.write_queues),

@@ -44,7 +44,7 @@ REFRESH_SECONDS = 30.0  # the native client's interval
 class NameServers(routes.NameServers):
     """Name servers, with the checks that the native client lacks."""
 
-    def resolved(self) -> "NameServers":
+    def resolved(self) -> NameServers:
         """Return the IP addresses of those names that resolve.
 
         The native client aborts the process within 30 s if it is given a name that does not.
@@ -86,7 +86,7 @@ class NameServers(routes.NameServers):
 def java_hash_code(text: str) -> int:
     """Return ``String.hashCode()`` of Java: over UTF-16 code units, as a signed 32-bit number."""
     units = _code_units(text)
-    code: int = sum(map(operator.mul, units, _powers(len(units)))) & _32_BITS
+    code: int = sum(map(operator.mul, units, _powers(len(units)), strict=False)) & _32_BITS
     return code - (1 << 32) if code >> 31 else code
 
 

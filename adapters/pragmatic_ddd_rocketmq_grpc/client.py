@@ -21,7 +21,7 @@ import types
 from collections.abc import Coroutine, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 import attrs
@@ -31,7 +31,6 @@ from pragmatic_ddd.application.inputs.arguments import may_hold_credentials, red
 from pragmatic_ddd_rocketmq_grpc.errors import GrpcClientError, RocketMqGrpcStartError
 from pragmatic_ddd_rocketmq_remoting.protocol import Credentials
 
-ResultT = TypeVar("ResultT")
 _logger = get_logger(__name__)
 
 GRPC_CLIENT: Final = "rocketmq-python-client"
@@ -213,7 +212,7 @@ class Endpoints:
     addresses: tuple[tuple[str, int], ...]
 
     @classmethod
-    def parse(cls, text: str) -> "Endpoints":
+    def parse(cls, text: str) -> Endpoints:
         """Parse ``host:port`` pairs separated by semicolons, or raise ``ValueError``."""
         if may_hold_credentials(text):  # as a whole, because a password may contain semicolons
             raise ValueError(f"{redacted_address(text)} is not host:port")
@@ -286,7 +285,7 @@ class Connection:
         _skip_repeated_settings(consumer.rpc_client)
         return consumer
 
-    def run(self, work: Coroutine[Any, Any, ResultT]) -> "Future[ResultT]":
+    def run[ResultT](self, work: Coroutine[Any, Any, ResultT]) -> Future[ResultT]:
         """Schedule a coroutine on the I/O thread that all clients of this process share."""
         loop = self.library.rpc_client.get_channel_io_loop()
         return asyncio.run_coroutine_threadsafe(work, loop)
@@ -316,7 +315,7 @@ def _skip_repeated_settings(rpc_client: Any) -> None:  # noqa: ANN401 - the clie
     write = rpc_client.telemetry_write_async
     sent_at: WeakKeyDictionary[Any, float] = WeakKeyDictionary()
 
-    def write_unless_repeated(address: Any, request: Any) -> "Future[None]":  # noqa: ANN401
+    def write_unless_repeated(address: Any, request: Any) -> Future[None]:  # noqa: ANN401
         stream = rpc_client.retrieve_or_create_channel(address).telemetry_stream_stream_call
         if stream is not None and request.HasField("settings"):
             now = time.monotonic()

@@ -37,7 +37,7 @@ class Leases:
     _held: set[HeldMessage] = attrs.field(factory=set, init=False)
     _renewing: set[HeldMessage] = attrs.field(factory=set, init=False)
     _to_acknowledge: deque[HeldMessage] = attrs.field(factory=deque, init=False)
-    _requests: "set[Future[None]]" = attrs.field(factory=set, init=False)
+    _requests: set[Future[None]] = attrs.field(factory=set, init=False)
     _is_renewal_failing: bool = attrs.field(default=False, init=False)
     _lock: threading.Lock = attrs.field(factory=threading.Lock, init=False, repr=False)
 
@@ -99,7 +99,7 @@ class Leases:
 
     def _track(
         self,
-        request: "Future[None]",
+        request: Future[None],
         message: HeldMessage,
         on_response: Callable[[HeldMessage, BaseException | None], None],
     ) -> None:

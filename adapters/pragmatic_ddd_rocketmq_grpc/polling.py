@@ -36,7 +36,7 @@ class _Poll:
 
     topic: str
     broker: str
-    request: "Future[ReceivedBatch] | None" = None
+    request: Future[ReceivedBatch] | None = None
     batch_size: int = 1
     failures: int = 0
     not_before: float = 0.0

@@ -190,9 +190,9 @@ class Producer:
     _client: Any = attrs.field(default=None, init=False, repr=False)
     _routes: Routes | None = attrs.field(default=None, init=False, repr=False)
     _sender: Sender | None = attrs.field(default=None, init=False, repr=False)
-    _in_flight: "set[Future[Any]]" = attrs.field(factory=set, init=False, repr=False)
+    _in_flight: set[Future[Any]] = attrs.field(factory=set, init=False, repr=False)
     # Reentrant: a signal handler may close it while the main thread is just using it.
-    _lock: "threading.RLock" = attrs.field(factory=threading.RLock, init=False, repr=False)
+    _lock: threading.RLock = attrs.field(factory=threading.RLock, init=False, repr=False)
     _pid: int = attrs.field(factory=os.getpid, init=False)
 
     def start(self) -> None:

@@ -246,7 +246,7 @@ class Receiver:
     _has_settings: threading.Event = attrs.field(factory=threading.Event, init=False, repr=False)
     _unregistered_count: int = attrs.field(default=0, init=False)
     _is_closed: bool = attrs.field(default=False, init=False)
-    _lock: "threading.RLock" = attrs.field(factory=threading.RLock, init=False, repr=False)
+    _lock: threading.RLock = attrs.field(factory=threading.RLock, init=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
         self._calls = ConsumerCalls(
@@ -301,7 +301,7 @@ class Receiver:
         """Like ``sources``, but never block or raise. If it is empty, call ``look_up``."""
         return {} if self._routes is None else self._routes.known_readable(topic)
 
-    def look_up(self, topic: str) -> "Future[ReceivedBatch]":
+    def look_up(self, topic: str) -> Future[ReceivedBatch]:
         """Start fetching a topic's route. The result is an empty batch, or a ``SendError``."""
         future: Future[ReceivedBatch] = Future()
 
@@ -315,15 +315,15 @@ class Receiver:
         start_thread(f"route of {topic}", fetch)  # the client's lookup blocks
         return future
 
-    def receive(self, topic: str, queue: Any, limit: int) -> "Future[ReceivedBatch]":  # noqa: ANN401
+    def receive(self, topic: str, queue: Any, limit: int) -> Future[ReceivedBatch]:  # noqa: ANN401
         """Start a long poll of the broker that has ``queue``."""
         return self.connection.run(self._calls.receive(self._client, topic, queue, limit))
 
-    def acknowledge(self, message: HeldMessage) -> "Future[None]":
+    def acknowledge(self, message: HeldMessage) -> Future[None]:
         """Start acknowledging a message."""
         return self.connection.run(self._calls.acknowledge(self._client, message))
 
-    def extend(self, message: HeldMessage, invisible_time: dt.timedelta) -> "Future[None]":
+    def extend(self, message: HeldMessage, invisible_time: dt.timedelta) -> Future[None]:
         """Start setting a message's invisible time, counted from now."""
         return self.connection.run(self._calls.extend(self._client, message, invisible_time))
 

@@ -144,7 +144,7 @@ class Client:
         try:
             fields = {"topic": topic, "queueId": "0"}
             response = self._send(broker.address, RequestCode.GET_MAX_OFFSET, fields)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return False
         return response.code == ResponseCode.VERSION_NOT_SUPPORTED and "bname" in response.remark
 
@@ -155,7 +155,7 @@ class Client:
         """
         try:
             return self._send(broker_address, RequestCode.GET_BROKER_CONFIG, {}).version
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return 0
 
     def frame(

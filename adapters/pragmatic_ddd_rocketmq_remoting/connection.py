@@ -5,7 +5,7 @@ import ssl
 import time
 from collections.abc import Mapping
 from contextlib import closing, suppress
-from typing import Self, TypeAlias
+from typing import Self
 
 import attrs
 
@@ -18,7 +18,7 @@ from pragmatic_ddd_rocketmq_remoting.protocol import (
     encode_request,
 )
 
-Address: TypeAlias = tuple[str, int]
+type Address = tuple[str, int]
 
 _READ_BYTES = 64 * 1024  # above a TLS record, so no decrypted data stays hidden from a selector
 

@@ -15,7 +15,7 @@ from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack
-from typing import Final, Generic, TypeAlias, TypeVar
+from typing import Final
 
 import attrs
 
@@ -50,8 +50,7 @@ from pragmatic_ddd_rocketmq_remoting.events import (
 from pragmatic_ddd_rocketmq_remoting.messages import MAX_BODY_BYTES, SHARDING_KEY, StoredMessage
 from pragmatic_ddd_rocketmq_remoting.queues import Queue, queues_of
 
-MessageT = TypeVar("MessageT")
-SendCopies: TypeAlias = Callable[[Sequence[MessageT]], Sequence[Exception | None]]
+type SendCopies[MessageT] = Callable[[Sequence[MessageT]], Sequence[Exception | None]]
 
 RESOLVED: Final = "dead_letter_resolved"
 
@@ -59,7 +58,7 @@ _FOREIGN_TOPIC = "dead_letter_foreign_topic"  # marks the letter of a foreign me
 _SAFE_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,39}")
 
 
-class RemotingDeadLetterQueue(ABC, Generic[MessageT]):
+class RemotingDeadLetterQueue[MessageT](ABC):
     """The base of both ``IDeadLetterQueue`` implementations. Each sends its own copies."""
 
     @property
@@ -83,7 +82,7 @@ class RemotingDeadLetterQueue(ABC, Generic[MessageT]):
         """Return whether the dead-letter topic exists."""
         return bool(queues_of(self._client(), self.group + wire.DEAD_LETTER_SUFFIX))
 
-    def read(self) -> Generator[ConsumerDeadLetter, None, None]:
+    def read(self) -> Generator[ConsumerDeadLetter]:
         """Yield the dead letters, oldest first, and remove none; see ``IDeadLetterQueue``."""
         for letter, _ in self._letters():
             yield letter

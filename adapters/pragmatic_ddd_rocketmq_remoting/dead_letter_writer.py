@@ -10,7 +10,7 @@ A body that cannot be decompressed is kept, with ``dead_letter_compressed=true``
 import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import attrs
 
@@ -19,8 +19,6 @@ from pragmatic_ddd.application.events.wire_format import DEAD_LETTER_SUFFIX
 from pragmatic_ddd.ports.consumer import Failure
 from pragmatic_ddd_rocketmq_remoting.events import NO_TEXT, PREFIX, SEPARATORS, ReceivedMessage
 from pragmatic_ddd_rocketmq_remoting.validation import RejectedMessageError
-
-MessageT = TypeVar("MessageT")
 
 ORIGINAL_TOPIC: Final = "dead_letter_topic"
 ORIGINAL_MESSAGE_ID: Final = "dead_letter_message_id"
@@ -46,7 +44,7 @@ class Letter:
 
 
 @attrs.frozen(kw_only=True)
-class DeadLetterWriter(Generic[MessageT]):
+class DeadLetterWriter[MessageT]:
     """Writes dead letters with the original body, key, tag and event properties.
 
     Attributes:

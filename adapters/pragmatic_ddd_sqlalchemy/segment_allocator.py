@@ -13,7 +13,6 @@ import asyncio
 import contextlib
 import functools
 from collections.abc import Callable
-from typing import TypeVar
 
 import attrs
 import sqlalchemy as sa
@@ -41,8 +40,6 @@ from pragmatic_ddd_sqlalchemy.errors import is_conflict, is_read_only
 from pragmatic_ddd_sqlalchemy.primitives.event_loops import can_await, running_loop, sleep
 from pragmatic_ddd_sqlalchemy.tables import MAX_KEY_LENGTH, id_segment_table
 from pragmatic_ddd_sqlalchemy.transactions import back_off
-
-T = TypeVar("T")
 
 _MAX_ATTEMPTS = 8
 _WOULD_DEADLOCK = (
@@ -192,7 +189,7 @@ class SqlAlchemySegmentAllocator:
         # MySQL and MariaDB ignore trailing spaces: "order " matches "order".
         return found.last_id if found is not None and found.sequence == sequence else None
 
-    def _in_own_transaction(self, sequence: str, work: Callable[[sa.Connection], T]) -> T:
+    def _in_own_transaction[T](self, sequence: str, work: Callable[[sa.Connection], T]) -> T:
         if self.would_wait_for_caller():
             raise IdAllocationError(sequence, _WOULD_DEADLOCK)
         if self.yielding_sleep() is not None:  # closing the pool joins a thread
@@ -210,14 +207,14 @@ class SqlAlchemySegmentAllocator:
         except (SQLAlchemyError, OutboxStoreError) as error:
             raise IdAllocationError(sequence, self._describe(error)) from error
 
-    def _once(self, work: Callable[[sa.Connection], T]) -> T:
+    def _once[T](self, work: Callable[[sa.Connection], T]) -> T:
         if not self.engine.dialect.is_async:
             return self._transact(work, self.engine)
         # The engine's own connections belong to the application's event loop.
         with contextlib.closing(StorePool(self.engine)) as pool:
             return pool.run(functools.partial(self._transact, work))
 
-    def _transact(self, work: Callable[[sa.Connection], T], engine: sa.Engine) -> T:
+    def _transact[T](self, work: Callable[[sa.Connection], T], engine: sa.Engine) -> T:
         with engine.connect() as connection:
             if self._writers is None:
                 set_isolation_level(connection, "READ COMMITTED")

@@ -97,7 +97,7 @@ def upgrade_statements(
             yield sa.schema.DropIndex(index)
 
 
-def _add_column(column: "sa.Column[object]", schema: str | None, dialect: sa.Dialect) -> Statement:
+def _add_column(column: sa.Column[object], schema: str | None, dialect: sa.Dialect) -> Statement:
     table = dialect.identifier_preparer.format_table(sa.table(column.table.name, schema=schema))
     definition = sa.schema.CreateColumn(column).compile(dialect=dialect)
     alter: Statement = sa.DDL(  # type: ignore[no-untyped-call]  # untyped in SQLAlchemy

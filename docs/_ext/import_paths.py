@@ -39,5 +39,5 @@ def _imported(path: str) -> object:
     owner, _, name = path.rpartition(".")
     try:
         return getattr(pkgutil.resolve_name(owner), name)
-    except (ImportError, AttributeError, ValueError):
+    except ImportError, AttributeError, ValueError:
         return None

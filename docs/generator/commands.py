@@ -4,7 +4,7 @@
 """
 
 from collections.abc import Iterator
-from typing import Any, TypeAlias
+from typing import Any
 
 import attrs
 import typer
@@ -13,7 +13,7 @@ from docs.generator.markdown import code_list, inline, table
 from pragmatic_ddd_cli.commands import _cli
 
 # Typer takes this class from click or from a private copy, depending on its version.
-_ClickCommand: TypeAlias = Any
+type _ClickCommand = Any
 
 _ROOT: _ClickCommand = typer.main.get_command(_cli)
 _SHARED_OPTIONS = {

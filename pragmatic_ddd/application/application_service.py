@@ -4,7 +4,7 @@ The class only saves each method from handling the unit of work. Services do not
 """
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import attrs
 
@@ -16,8 +16,6 @@ from pragmatic_ddd.ports.commands import ICommandExecutor
 from pragmatic_ddd.ports.unit_of_work import DryRunResult
 
 __all__ = ["ApplicationService"]
-
-AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
 
 
 # Not frozen, so that a subclass can keep dependencies. Without a hook on assignment, a subclass can
@@ -70,13 +68,13 @@ class ApplicationService:
         field.validator(self, field, commands)  # attrs.validate would read a subclass's fields
         object.__setattr__(self, "commands", commands)  # a subclass may be frozen
 
-    def _create(
+    def _create[AggregateT: AggregateRoot](
         self, make: Callable[[], AggregateT], *, rule: IRuleValidator[AggregateT] | None = None
     ) -> AggregateT:
         """Create, validate and save a new aggregate."""
         return self.commands.execute(lambda _: make(), rule=rule)
 
-    def _change(
+    def _change[AggregateT: AggregateRoot](
         self,
         aggregate_type: type[AggregateT],
         aggregate_id: object,
@@ -89,13 +87,13 @@ class ApplicationService:
             lambda work: work.get(aggregate_type, aggregate_id), logic, rule=rule
         )
 
-    def _try_create(
+    def _try_create[AggregateT: AggregateRoot](
         self, make: Callable[[], AggregateT], *, rule: IRuleValidator[AggregateT] | None = None
     ) -> DryRunResult:
         """Perform a dry run of ``_create``."""
         return self.commands.try_execute(lambda _: make(), rule=rule)
 
-    def _try_change(
+    def _try_change[AggregateT: AggregateRoot](
         self,
         aggregate_type: type[AggregateT],
         aggregate_id: object,

@@ -12,7 +12,6 @@ The message's id always becomes ``event_id``. Its other attributes override the 
 """
 
 import datetime as dt
-from typing import TypeVar
 
 import attrs
 
@@ -29,14 +28,13 @@ from pragmatic_ddd.ports.outbox_message import OutboxMessage
 
 __all__ = ["origin_of"]
 
-EventT = TypeVar("EventT", bound=DomainEvent)
 
 _misuse = MisuseLog(__name__)
 
 _ORIGIN_KEY = "message of origin"  # the spaces prevent a collision with a field name
 
 
-def with_origin(event: EventT, message: OutboxMessage) -> EventT:
+def with_origin[EventT: DomainEvent](event: EventT, message: OutboxMessage) -> EventT:
     """Return a copy of the event with its message attached. Call this after decoding a message.
 
     Raises:

@@ -4,7 +4,6 @@ import datetime as dt
 import threading
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
-from typing import ParamSpec
 
 import attrs
 
@@ -16,7 +15,6 @@ from pragmatic_ddd.ports.timers import IgnoreReason, SagaBacklog, TimerBacklog, 
 
 _logger = get_logger(__name__)
 
-_P = ParamSpec("_P")
 
 # Set while an application reports its subscribers' backlogs, but not in a program's own call.
 measuring_thread: ContextVar[threading.Thread | None] = ContextVar("measuring_thread", default=None)
@@ -45,7 +43,7 @@ class NoMetrics:
     def backlog(self, backlog: Backlog) -> None: ...
 
 
-def record_metric(method: Callable[_P, object], *args: _P.args, **kwargs: _P.kwargs) -> None:
+def record_metric[**P](method: Callable[P, object], *args: P.args, **kwargs: P.kwargs) -> None:
     """Call a method of ``IEventMetrics``, and log its error instead of raising it."""
     try:
         method(*args, **kwargs)

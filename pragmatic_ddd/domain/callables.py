@@ -9,11 +9,8 @@ import inspect
 import types
 import warnings
 from concurrent.futures import Future
-from typing import TypeVar
 
 from pragmatic_ddd.domain.annotations import signature_of
-
-T = TypeVar("T")
 
 _UNFINISHED = {
     types.CoroutineType: "a coroutine",
@@ -71,7 +68,7 @@ def warn_if_async(name: str, function: object) -> None:
         )
 
 
-def synchronous_result(name: str, result: T) -> T:
+def synchronous_result[T](name: str, result: T) -> T:
     """Return the result of a call. This catches async functions behind a lambda or a decorator.
 
     Raises:

@@ -251,4 +251,4 @@ def _items_of(container: Collection[Any]) -> list[Any]:
 
 
 def _are_identical(first: Collection[object], second: Collection[object]) -> bool:
-    return len(first) == len(second) and all(map(operator.is_, first, second))
+    return len(first) == len(second) and all(map(operator.is_, first, second, strict=True))

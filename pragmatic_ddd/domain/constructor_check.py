@@ -131,7 +131,7 @@ def is_minor_change(before: object, after: object) -> bool:
     if isinstance(before, list | tuple) and isinstance(after, list | tuple):
         if sorted(map(repr, before)) == sorted(map(repr, after)):
             return True
-        return len(before) == len(after) and all(map(is_minor_change, before, after))
+        return len(before) == len(after) and all(map(is_minor_change, before, after, strict=True))
     if isinstance(before, str) and isinstance(after, str) and before.strip() == after.strip():
         return True
     return repr(before) == repr(after) or _is_rounding_error(str(before), str(after))

@@ -12,9 +12,6 @@ They do not change a class's behaviour::
 
 from collections.abc import Callable
 from types import ModuleType
-from typing import TypeVar
-
-ClassT = TypeVar("ClassT", bound=type)
 
 _INTENT = "__pragmatic_intent__"
 
@@ -27,7 +24,7 @@ class IDependency:
     """Marker for an interface to an external system, expressed in domain terms."""
 
 
-def domain_service(description: str) -> Callable[[ClassT], ClassT]:
+def domain_service[ClassT: type](description: str) -> Callable[[ClassT], ClassT]:
     """Return a class decorator that attaches a description to a domain service.
 
     Raises:
@@ -37,7 +34,7 @@ def domain_service(description: str) -> Callable[[ClassT], ClassT]:
     return _marking(description)
 
 
-def external_dependency(description: str) -> Callable[[ClassT], ClassT]:
+def external_dependency[ClassT: type](description: str) -> Callable[[ClassT], ClassT]:
     """Return a class decorator that describes what a dependency provides, and its source.
 
     Raises:
@@ -61,7 +58,7 @@ def intents_in(module: ModuleType) -> dict[type, str]:
     }
 
 
-def _marking(description: object) -> Callable[[ClassT], ClassT]:
+def _marking[ClassT: type](description: object) -> Callable[[ClassT], ClassT]:
     if not isinstance(description, str):
         raise TypeError(
             f"description must be a string, got {description!r}: "

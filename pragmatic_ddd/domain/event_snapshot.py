@@ -12,15 +12,13 @@ import uuid
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from decimal import Decimal
-from typing import Any, TypeVar
+from typing import Any
 
 import attrs
 
 from pragmatic_ddd.domain.entity import is_entity_class
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.domain.model import is_pydantic_model
-
-EventT = TypeVar("EventT", bound=DomainEvent)
 
 # Copies by the id of their original: a value that occurs many times is copied once.
 _Memo = dict[int, Any]
@@ -29,7 +27,7 @@ _Copier = Callable[[Any, _Memo], object]
 _IMMUTABLE = frozenset({str, int, float, bool, bytes, type(None), dt.datetime, Decimal, uuid.UUID})
 
 
-def snapshot_of(event: EventT) -> EventT:
+def snapshot_of[EventT: DomainEvent](event: EventT) -> EventT:
     """Return an equal event that shares no mutable value, or the same event if it has none.
 
     Entities, mapped objects and objects that compare by identity are references: not copied. A
@@ -88,7 +86,7 @@ def _overrides(kind: type, method: str) -> bool:
 
 def _copy_items(items: Any, memo: _Memo) -> object:  # noqa: ANN401  # a built-in collection
     copies = [_snapshot(item, memo) for item in items]
-    if isinstance(items, tuple | frozenset) and all(map(operator.is_, items, copies)):
+    if isinstance(items, tuple | frozenset) and all(map(operator.is_, items, copies, strict=True)):
         return items
     return type(items)(copies)
 
@@ -117,7 +115,7 @@ _BUILT_IN_COPIERS: dict[type, _Copier] = {
 
 def _copy_named_tuple(row: Any, memo: _Memo) -> object:  # noqa: ANN401  # a named tuple
     copies = [_snapshot(item, memo) for item in row]
-    if all(map(operator.is_, row, copies)):
+    if all(map(operator.is_, row, copies, strict=True)):
         return row
     copied = row._make(copies)
     if hasattr(row, "__dict__"):  # the attributes of a subclass
@@ -150,5 +148,5 @@ def _copy_other(value: object, _: _Memo) -> object:
             return value
     try:
         return copy.deepcopy(value)
-    except (TypeError, copy.Error, pickle.PicklingError):  # holds a lock, a socket or the like
+    except TypeError, copy.Error, pickle.PicklingError:  # holds a lock, a socket or the like
         return value

@@ -2,7 +2,7 @@
 
 import re
 from abc import abstractmethod
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import attrs
 
@@ -49,10 +49,7 @@ class ICoded(Protocol):
         """Its code, unique in a registry."""
 
 
-CodedT = TypeVar("CodedT", bound=ICoded)
-
-
-def coded_attributes(
+def coded_attributes[CodedT: ICoded](
     registry: type, kind: type[CodedT], *, skip: type | None = None
 ) -> dict[str, CodedT]:
     """Return the class attributes of type ``kind`` by code, in order, inherited ones first.

@@ -90,7 +90,7 @@ class TriggeredOperations:
 
     _codes: list[str] = attrs.field(factory=list, init=False)
 
-    def __copy__(self) -> "TriggeredOperations":
+    def __copy__(self) -> TriggeredOperations:
         copied = TriggeredOperations()
         copied._codes.extend(self._codes)
         return copied

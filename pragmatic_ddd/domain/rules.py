@@ -3,7 +3,7 @@
 import enum
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 import attrs
 
@@ -12,31 +12,28 @@ from pragmatic_ddd.domain.broken_rules import BrokenRule, MessageCode
 from pragmatic_ddd.domain.callables import check_synchronous, is_true, synchronous_result
 from pragmatic_ddd.errors import BrokenRuleAggregateError, BrokenRuleError
 
-ModelT = TypeVar("ModelT")
-ModelT_contra = TypeVar("ModelT_contra", contravariant=True)
 
-
-class ICheckRule(Protocol[ModelT_contra]):
+class ICheckRule[ModelT](Protocol):
     """A predicate on a model's current state, usually a one-argument function."""
 
     @abstractmethod
-    def __call__(self, new: ModelT_contra, /) -> bool:
+    def __call__(self, new: ModelT, /) -> bool:
         """Return whether the rule is satisfied. Must have no side effects."""
 
 
-class IChangeRule(Protocol[ModelT_contra]):
+class IChangeRule[ModelT](Protocol):
     """A predicate on a model's current and stored states, usually a two-argument function."""
 
     @abstractmethod
-    def __call__(self, new: ModelT_contra, old: ModelT_contra, /) -> bool:
+    def __call__(self, new: ModelT, old: ModelT, /) -> bool:
         """Return whether the rule is satisfied. Must have no side effects."""
 
 
-class IActiveRuleCondition(Protocol[ModelT_contra]):
+class IActiveRuleCondition[ModelT](Protocol):
     """Enables or disables rules based on their code or the model's state."""
 
     @abstractmethod
-    def __call__(self, message: MessageCode, new: ModelT_contra, /) -> bool:
+    def __call__(self, message: MessageCode, new: ModelT, /) -> bool:
         """Return whether to check the rule with this message for this model."""
 
 
@@ -48,7 +45,7 @@ class RulePosition(enum.Enum):
 
 
 @attrs.frozen
-class RuleItem(Generic[ModelT]):
+class RuleItem[ModelT]:
     """A rule and its message.
 
     Attributes:
@@ -147,16 +144,16 @@ class RuleCheckResult:
             raise error
 
 
-class IRuleValidator(Protocol[ModelT_contra]):
+class IRuleValidator[ModelT](Protocol):
     """Checks a model's rules. Thread-safe. ``EntityRule`` implements this protocol."""
 
     @abstractmethod
-    def check(self, new: ModelT_contra, old: ModelT_contra | None = None) -> RuleCheckResult:
+    def check(self, new: ModelT, old: ModelT | None = None) -> RuleCheckResult:
         """Check a model without changing it. Broken rules are returned, not raised."""
 
 
 @attrs.frozen(init=False)
-class EntityRule(Generic[ModelT]):
+class EntityRule[ModelT]:
     """An immutable, thread-safe list of rules that are checked in order.
 
     The editing methods return a new list, so an instance can be a module constant::
@@ -237,7 +234,7 @@ class EntityRule(Generic[ModelT]):
                     break
         return RuleCheckResult(tuple(broken), fail_fast=self.fail_fast)
 
-    def add(self, item: RuleItem[ModelT]) -> "EntityRule[ModelT]":
+    def add(self, item: RuleItem[ModelT]) -> EntityRule[ModelT]:
         """Return a copy with a rule appended.
 
         Raises:
@@ -248,7 +245,7 @@ class EntityRule(Generic[ModelT]):
 
     def insert(
         self, position: RulePosition, anchor: MessageCode | str, item: RuleItem[ModelT]
-    ) -> "EntityRule[ModelT]":
+    ) -> EntityRule[ModelT]:
         """Return a copy with a rule inserted directly before or after ``anchor``.
 
         Raises:
@@ -260,7 +257,7 @@ class EntityRule(Generic[ModelT]):
         index = self._index_of(anchor) + (position is RulePosition.AFTER)
         return self._with_items(*self.items[:index], item, *self.items[index:])
 
-    def replace(self, code: MessageCode | str, item: RuleItem[ModelT]) -> "EntityRule[ModelT]":
+    def replace(self, code: MessageCode | str, item: RuleItem[ModelT]) -> EntityRule[ModelT]:
         """Return a copy in which ``item`` replaces the rule with the given code.
 
         Raises:
@@ -270,7 +267,7 @@ class EntityRule(Generic[ModelT]):
         index = self._index_of(code)
         return self._with_items(*self.items[:index], item, *self.items[index + 1 :])
 
-    def remove(self, code: MessageCode | str) -> "EntityRule[ModelT]":
+    def remove(self, code: MessageCode | str) -> EntityRule[ModelT]:
         """Return a copy without the rule with the given code.
 
         Raises:
@@ -279,7 +276,7 @@ class EntityRule(Generic[ModelT]):
         index = self._index_of(code)
         return self._with_items(*self.items[:index], *self.items[index + 1 :])
 
-    def _with_items(self, *items: RuleItem[ModelT]) -> "EntityRule[ModelT]":
+    def _with_items(self, *items: RuleItem[ModelT]) -> EntityRule[ModelT]:
         return EntityRule(*items, fail_fast=self.fail_fast, active=self.active, old_of=self.old_of)
 
     def _index_of(self, rule: MessageCode | str) -> int:
@@ -291,7 +288,7 @@ class EntityRule(Generic[ModelT]):
 
 
 @attrs.define
-class _LazyOldModel(Generic[ModelT]):
+class _LazyOldModel[ModelT]:
     """Loads the previous state on demand, at most once per check."""
 
     new: ModelT

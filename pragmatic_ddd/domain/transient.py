@@ -11,7 +11,7 @@ from weakref import WeakKeyDictionary
 from pragmatic_ddd._orm import PROXY_PREFIX, STATE_PREFIX, is_mapped, mapped_columns
 from pragmatic_ddd.domain.model import InstanceDefault
 
-_mapping_fixes: "WeakKeyDictionary[type, dict[str, str]]" = WeakKeyDictionary()
+_mapping_fixes: WeakKeyDictionary[type, dict[str, str]] = WeakKeyDictionary()
 
 
 class UnmappedField(NamedTuple):

@@ -34,7 +34,7 @@ class TriggeredEvents:
     def __len__(self) -> int:
         return len(self._items)
 
-    def __copy__(self) -> "TriggeredEvents":
+    def __copy__(self) -> TriggeredEvents:
         copied = TriggeredEvents()
         copied.reset(self.mark())
         return copied

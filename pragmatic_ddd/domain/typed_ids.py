@@ -15,7 +15,7 @@ import sys
 import types
 import typing
 import uuid
-from typing import Any, ClassVar, Protocol, TypeAlias
+from typing import Any, ClassVar, Protocol
 
 import attrs
 
@@ -39,7 +39,7 @@ class _Dataclass(Protocol):
     __dataclass_fields__: ClassVar[dict[str, Any]]
 
 
-AnyId: TypeAlias = str | int | uuid.UUID | attrs.AttrsInstance | _Dataclass
+type AnyId = str | int | uuid.UUID | attrs.AttrsInstance | _Dataclass
 
 
 @attrs.frozen
@@ -228,7 +228,7 @@ def _annotated_class(cls: type[Any], name: str) -> type | None:
         holder.__annotations__[name] = cls.model_fields[name].annotation
     try:
         annotation = typing.get_type_hints(holder, names)[name]
-    except (NameError, AttributeError, SyntaxError, TypeError):
+    except NameError, AttributeError, SyntaxError, TypeError:
         return None
     if isinstance(annotation, typing.TypeVar):
         annotation = _type_argument(cls, owner, annotation)

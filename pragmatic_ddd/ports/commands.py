@@ -8,25 +8,19 @@ A command either creates or updates an aggregate::
 
 from abc import abstractmethod
 from collections.abc import Callable
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from pragmatic_ddd.domain.aggregate import AggregateRoot
 from pragmatic_ddd.domain.rules import IRuleValidator
 from pragmatic_ddd.ports.repositories import IRepository
 from pragmatic_ddd.ports.unit_of_work import DryRunResult, IUnitOfWork
 
-AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
-AggregateT_co = TypeVar("AggregateT_co", bound=AggregateRoot, covariant=True)
-AggregateT_contra = TypeVar("AggregateT_contra", bound=AggregateRoot, contravariant=True)
-CommandT_contra = TypeVar("CommandT_contra", contravariant=True)
-ValueT_co = TypeVar("ValueT_co", covariant=True)
 
-
-class EntityFactory(Protocol[CommandT_contra, AggregateT_co]):
+class EntityFactory[CommandT, AggregateT: AggregateRoot](Protocol):
     """Creates an aggregate from a command. Usually a function or a class method."""
 
     @abstractmethod
-    def __call__(self, command: CommandT_contra, /) -> AggregateT_co:
+    def __call__(self, command: CommandT, /) -> AggregateT:
         """Return a new aggregate.
 
         Raises:
@@ -34,11 +28,11 @@ class EntityFactory(Protocol[CommandT_contra, AggregateT_co]):
         """
 
 
-class EntityUpdater(Protocol[AggregateT_contra, CommandT_contra]):
+class EntityUpdater[AggregateT: AggregateRoot, CommandT](Protocol):
     """Applies a command to an aggregate. Usually a function or a method of the aggregate."""
 
     @abstractmethod
-    def __call__(self, aggregate: AggregateT_contra, command: CommandT_contra, /) -> None:
+    def __call__(self, aggregate: AggregateT, command: CommandT, /) -> None:
         """Change the aggregate.
 
         Raises:
@@ -46,14 +40,14 @@ class EntityUpdater(Protocol[AggregateT_contra, CommandT_contra]):
         """
 
 
-class IEntityPropertyResolver(Protocol[CommandT_contra, ValueT_co]):
+class IEntityPropertyResolver[CommandT, ValueT](Protocol):
     """Calculates one property of an aggregate from a command; factories and updaters share it.
 
     Usually a function. Use ``functools.singledispatch`` to support several command types.
     """
 
     @abstractmethod
-    def __call__(self, command: CommandT_contra, /) -> ValueT_co:
+    def __call__(self, command: CommandT, /) -> ValueT:
         """Return the value of the property."""
 
 
@@ -61,7 +55,7 @@ class ICommandExecutor(Protocol):
     """Executes one command on one aggregate in a separate unit of work. Thread-safe."""
 
     @abstractmethod
-    def execute(
+    def execute[AggregateT: AggregateRoot](
         self,
         aggregate: AggregateT | Callable[[IUnitOfWork], AggregateT],
         logic: Callable[[AggregateT], object] | None = None,
@@ -86,7 +80,7 @@ class ICommandExecutor(Protocol):
         """
 
     @abstractmethod
-    def try_execute(
+    def try_execute[AggregateT: AggregateRoot](
         self,
         aggregate: AggregateT | Callable[[IUnitOfWork], AggregateT],
         logic: Callable[[AggregateT], object] | None = None,

@@ -13,7 +13,7 @@ queue or an aggregate. All times are on the monotonic clock.
 import time
 from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 import attrs
 
@@ -23,8 +23,6 @@ from pragmatic_ddd.ports.outbox_message import OutboxMessage
 
 if TYPE_CHECKING:  # only a service with a broker loads it
     from pragmatic_ddd.ports.positions import Checkpoint
-
-RawT = TypeVar("RawT")
 
 
 def _optional_name(_: object, attribute: "attrs.Attribute[Any]", value: object) -> None:
@@ -101,7 +99,7 @@ class Failure:
 
 
 @attrs.frozen(eq=False, kw_only=True)
-class InboundMessage(Generic[RawT]):
+class InboundMessage[RawT]:
     """A message that was received and is not acknowledged yet.
 
     Attributes:
@@ -153,7 +151,7 @@ class IIntake(Protocol):
         """Return whether the group has a subscriber for an event name, in any process."""
 
 
-class ILanes(Protocol[RawT]):
+class ILanes[RawT](Protocol):
     """The messages that one source has passed to the engine. Thread-safe."""
 
     @property
@@ -192,7 +190,7 @@ class ILanes(Protocol[RawT]):
         """
 
 
-class IMessageSource(Protocol[RawT]):
+class IMessageSource[RawT](Protocol):
     """One connection or group member through which a consumer receives messages.
 
     ``receive`` and ``close`` are called by one thread. The other methods are called by handler

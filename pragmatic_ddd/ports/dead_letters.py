@@ -54,7 +54,7 @@ class IDeadLetterQueue(Protocol):
     def exists(self) -> bool:
         """Return whether the broker has the queue. A missing one reads as empty."""
 
-    def read(self) -> Generator[ConsumerDeadLetter, None, None]:
+    def read(self) -> Generator[ConsumerDeadLetter]:
         """Yield the dead letters, each aggregate's in the order of failure, and remove none.
 
         Close the generator if you stop early.

@@ -8,21 +8,19 @@ A process reserves a segment in one short transaction, then issues its ids from 
 
 from abc import abstractmethod
 from collections.abc import Sequence
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import attrs
-
-T_co = TypeVar("T_co", covariant=True)
 
 # The maximum of a signed 64-bit integer (BIGINT).
 MAX_ID = 2**63 - 1
 
 
-class IIdGenerator(Protocol[T_co]):
+class IIdGenerator[T](Protocol):
     """Generates unique ids. Thread-safe."""
 
     @abstractmethod
-    def next_id(self) -> T_co:
+    def next_id(self) -> T:
         """Return an id that has never been issued before.
 
         Raises:
@@ -30,11 +28,11 @@ class IIdGenerator(Protocol[T_co]):
         """
 
 
-class IBatchIdGenerator(IIdGenerator[T_co], Protocol[T_co]):
+class IBatchIdGenerator[T](IIdGenerator[T], Protocol):
     """An ``IIdGenerator`` that also generates several ids at once, as the built-in ones do."""
 
     @abstractmethod
-    def next_ids(self, count: int) -> Sequence[T_co]:
+    def next_ids(self, count: int) -> Sequence[T]:
         """Return ``count`` new ids, which need not be consecutive.
 
         Raises:

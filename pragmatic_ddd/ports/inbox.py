@@ -12,14 +12,12 @@ The guarantee covers one database. Side effects elsewhere cannot be rolled back.
 import enum
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import attrs
 
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.ports.event_place import EventPlace
-
-WorkT_co = TypeVar("WorkT_co", covariant=True)
 
 
 @attrs.frozen(kw_only=True)
@@ -74,7 +72,7 @@ class EventGap:
     last: EventPlace | None
 
 
-class IInbox(Protocol[WorkT_co]):
+class IInbox[WorkT](Protocol):
     """Ensures that each subscriber handles each event once, across threads and processes.
 
     Implementations must pass ``InboxContract``.
@@ -82,7 +80,7 @@ class IInbox(Protocol[WorkT_co]):
 
     @abstractmethod
     def handle(
-        self, arrival: Arrival, handler: Callable[[WorkT_co], object], *, past_gap: bool = False
+        self, arrival: Arrival, handler: Callable[[WorkT], object], *, past_gap: bool = False
     ) -> Handling | EventGap:
         """Record the event and call the handler in one transaction, unless it is a duplicate.
 

@@ -9,11 +9,11 @@ Either side can close it. The source then discards what it has buffered, and req
 
 import threading
 from collections.abc import Callable
-from typing import Literal, Protocol, TypeAlias
+from typing import Literal, Protocol
 
 import attrs
 
-Start: TypeAlias = Literal["now", "earliest"]
+type Start = Literal["now", "earliest"]
 
 
 @attrs.frozen

@@ -5,12 +5,10 @@ view is up to date, regardless of its content.
 """
 
 from abc import abstractmethod
-from typing import Protocol, TypeVar
-
-ViewT_contra = TypeVar("ViewT_contra", contravariant=True)
+from typing import Protocol
 
 
-class IProjectionMaterializer(Protocol[ViewT_contra]):
+class IProjectionMaterializer[ViewT](Protocol):
     """Writes views of aggregates in the caller's transaction.
 
     Writes are safe in any order, but removals are not; see ``remove``. Implementations must pass
@@ -18,7 +16,7 @@ class IProjectionMaterializer(Protocol[ViewT_contra]):
     """
 
     @abstractmethod
-    def materialize(self, view: ViewT_contra, *, version: int) -> bool:
+    def materialize(self, view: ViewT, *, version: int) -> bool:
         """Write an aggregate's view, unless the same or a later version is already stored.
 
         Events are delivered at least once, so duplicate and late writes are ignored. A write after

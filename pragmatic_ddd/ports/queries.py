@@ -13,17 +13,12 @@ import enum
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from decimal import Decimal
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 from uuid import UUID
 
 import attrs
 
 from pragmatic_ddd._plain_text import short_repr
-
-RowT = TypeVar("RowT")
-OtherT = TypeVar("OtherT")
-CriteriaT_contra = TypeVar("CriteriaT_contra", contravariant=True)
-RowT_co = TypeVar("RowT_co", covariant=True)
 
 ScrollValue = str | int | bool | Decimal | dt.datetime | dt.date | UUID | bytes | None
 
@@ -72,7 +67,7 @@ class PageRequest:
 
 
 @attrs.frozen(kw_only=True)
-class PageResult(Generic[RowT]):
+class PageResult[RowT]:
     """One page of a query result.
 
     Attributes:
@@ -94,7 +89,7 @@ class PageResult(Generic[RowT]):
         """The number of pages, or ``None`` if the rows were not counted."""
         return None if self.total is None else -(-self.total // self.size)
 
-    def map(self, change: Callable[[RowT], OtherT]) -> "PageResult[OtherT]":
+    def map[OtherT](self, change: Callable[[RowT], OtherT]) -> PageResult[OtherT]:
         """Return a copy with ``change`` applied to each row."""
         return PageResult(
             rows=tuple(change(row) for row in self.rows),
@@ -139,7 +134,7 @@ class ScrollPosition:
 
 
 @attrs.frozen(kw_only=True)
-class ScrollResult(Generic[RowT]):
+class ScrollResult[RowT]:
     """One batch of a scrolled result.
 
     Attributes:
@@ -153,7 +148,7 @@ class ScrollResult(Generic[RowT]):
     position: ScrollPosition | None
     has_next: bool
 
-    def map(self, change: Callable[[RowT], OtherT]) -> "ScrollResult[OtherT]":
+    def map[OtherT](self, change: Callable[[RowT], OtherT]) -> ScrollResult[OtherT]:
         """Return a copy with ``change`` applied to each row."""
         return ScrollResult(
             rows=tuple(change(row) for row in self.rows),
@@ -162,39 +157,39 @@ class ScrollResult(Generic[RowT]):
         )
 
 
-class IOneQuery(Protocol[CriteriaT_contra, RowT_co]):
+class IOneQuery[CriteriaT, RowT](Protocol):
     """Finds one row."""
 
     @abstractmethod
-    def find_one(self, criteria: CriteriaT_contra) -> RowT_co | None:
+    def find_one(self, criteria: CriteriaT) -> RowT | None:
         """Return the matching row, or ``None``."""
 
 
-class IListQuery(Protocol[CriteriaT_contra, RowT_co]):
+class IListQuery[CriteriaT, RowT](Protocol):
     """Finds all matching rows. Intended for small results."""
 
     @abstractmethod
-    def find_all(self, criteria: CriteriaT_contra) -> Sequence[RowT_co]:
+    def find_all(self, criteria: CriteriaT) -> Sequence[RowT]:
         """Return all matching rows in the query's order."""
 
 
-class ICountQuery(Protocol[CriteriaT_contra]):
+class ICountQuery[CriteriaT](Protocol):
     """Counts rows."""
 
     @abstractmethod
-    def count(self, criteria: CriteriaT_contra) -> int:
+    def count(self, criteria: CriteriaT) -> int:
         """Return the number of matching rows."""
 
 
-class IExistsQuery(Protocol[CriteriaT_contra]):
+class IExistsQuery[CriteriaT](Protocol):
     """Checks whether a row exists."""
 
     @abstractmethod
-    def exists(self, criteria: CriteriaT_contra) -> bool:
+    def exists(self, criteria: CriteriaT) -> bool:
         """Return whether any row matches."""
 
 
-class IPageQuery(Protocol[CriteriaT_contra, RowT]):
+class IPageQuery[CriteriaT, RowT](Protocol):
     """Offset pagination over a unique sort order.
 
     Rows can be repeated or missed if earlier rows are inserted or deleted between requests, and
@@ -202,11 +197,11 @@ class IPageQuery(Protocol[CriteriaT_contra, RowT]):
     """
 
     @abstractmethod
-    def page(self, criteria: CriteriaT_contra, request: PageRequest) -> PageResult[RowT]:
+    def page(self, criteria: CriteriaT, request: PageRequest) -> PageResult[RowT]:
         """Return one page of matching rows. A page past the end is empty."""
 
 
-class IScrollQuery(Protocol[CriteriaT_contra, RowT]):
+class IScrollQuery[CriteriaT, RowT](Protocol):
     """Keyset pagination over a unique sort order.
 
     Each batch starts after the sort keys of the previous batch's last row. Inserts and deletes do
@@ -216,7 +211,7 @@ class IScrollQuery(Protocol[CriteriaT_contra, RowT]):
 
     @abstractmethod
     def scroll(
-        self, criteria: CriteriaT_contra, *, after: ScrollPosition | None, limit: int
+        self, criteria: CriteriaT, *, after: ScrollPosition | None, limit: int
     ) -> ScrollResult[RowT]:
         """Return the next batch of matching rows.
 

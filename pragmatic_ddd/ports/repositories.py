@@ -5,14 +5,12 @@ changed it. This optimistic lock is what orders the events of an aggregate.
 """
 
 from abc import abstractmethod
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from pragmatic_ddd.domain.aggregate import AggregateRoot
 
-AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
 
-
-class IRepository(Protocol[AggregateT]):
+class IRepository[AggregateT: AggregateRoot](Protocol):
     """Finds, saves and removes aggregates of one type, inside the caller's transaction.
 
     Just before an aggregate is written or removed, its ``trigger_data_sync_hook`` is called once.

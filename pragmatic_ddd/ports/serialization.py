@@ -5,13 +5,11 @@ The eager publisher, the relay and the broker adapters share one serializer.
 
 from abc import abstractmethod
 from collections.abc import Callable
-from typing import Generic, Protocol, TypeVar, runtime_checkable
+from typing import Protocol, runtime_checkable
 
 import attrs
 
 from pragmatic_ddd.domain.events import DomainEvent
-
-T = TypeVar("T")
 
 
 class IEventSerializer(Protocol):
@@ -70,7 +68,7 @@ class IEventTypeCatalogue(Protocol):
 
 
 @attrs.frozen(kw_only=True)
-class ValueCodec(Generic[T]):
+class ValueCodec[T]:
     """Converts values of one type to and from JSON-compatible data without loss.
 
     ``pragmatic_ddd_orjson.ValueCodecs`` derives strict codecs from annotations. You can also write

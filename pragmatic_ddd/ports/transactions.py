@@ -2,9 +2,7 @@
 
 from abc import abstractmethod
 from collections.abc import Callable
-from typing import Protocol, TypeVar
-
-T = TypeVar("T")
+from typing import Protocol
 
 
 class ITransactionOperations(Protocol):
@@ -16,7 +14,7 @@ class ITransactionOperations(Protocol):
         """Whether this thread has a transaction open, which ``execute`` would join."""
 
     @abstractmethod
-    def execute(self, work: Callable[[], T]) -> T:
+    def execute[T](self, work: Callable[[], T]) -> T:
         """Run ``work`` in a transaction and return what it returns.
 
         Joins the transaction that this thread already has open, if any: then the outermost

@@ -4,7 +4,7 @@ import warnings
 from abc import abstractmethod
 from collections.abc import Callable
 from types import TracebackType
-from typing import Protocol, Self, TypeVar
+from typing import Protocol, Self
 
 import attrs
 
@@ -12,8 +12,6 @@ from pragmatic_ddd.domain.aggregate import AggregateRoot
 from pragmatic_ddd.domain.rules import IRuleValidator
 from pragmatic_ddd.errors import BrokenRuleAggregateError, BrokenRuleError, DomainError
 from pragmatic_ddd.ports.repositories import IRepository
-
-AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
 
 
 @attrs.frozen
@@ -90,7 +88,9 @@ class IUnitOfWork(Protocol):
     """
 
     @abstractmethod
-    def get(self, aggregate_type: type[AggregateT], aggregate_id: object) -> AggregateT:
+    def get[AggregateT: AggregateRoot](
+        self, aggregate_type: type[AggregateT], aggregate_id: object
+    ) -> AggregateT:
         """Return a stored or added aggregate by id. Repeated calls return the same instance.
 
         Raises:
@@ -127,7 +127,7 @@ class IUnitOfWork(Protocol):
         """
 
     @abstractmethod
-    def register(
+    def register[AggregateT: AggregateRoot](
         self,
         aggregate: AggregateT,
         *,

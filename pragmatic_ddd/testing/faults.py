@@ -126,7 +126,7 @@ class ScriptedPublisher:
     tried: list[OutboxMessage] = attrs.field(factory=list, init=False)
     delivered: list[OutboxMessage] = attrs.field(factory=list, init=False)
     _next: deque[Step] = attrs.field(factory=deque, init=False)
-    _by_message: "defaultdict[str, deque[Step]]" = attrs.field(
+    _by_message: defaultdict[str, deque[Step]] = attrs.field(
         factory=lambda: defaultdict(deque), init=False
     )
     _always: Step = attrs.field(default=confirms, init=False)

@@ -52,7 +52,7 @@ def in_turn(contenders: Mapping[str, Contender], *, rounds: int) -> Measured:
     return Measured(rotating_rounds(contenders, rounds=rounds))
 
 
-def rotating_rounds(
+def rotating_rounds[T](
     contenders: Mapping[str, Callable[[], T]], *, rounds: int
 ) -> dict[str, list[T]]:
     """Like ``in_turn``, for contenders that return more than one number."""

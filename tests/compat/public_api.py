@@ -194,7 +194,7 @@ def _is_enum_or_alias(value):
 def _signature_text(function):
     try:
         return _text_of(inspect.signature(function))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return ""
 
 

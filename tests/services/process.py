@@ -39,7 +39,7 @@ class Process:
         """Return the process that ``write`` noted in the file, or None when it is not alive."""
         try:
             pid, started = map(int, file.read_text().split())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
         process = cls(pid, started)
         return process if process.is_alive() else None

@@ -5,15 +5,12 @@ import concurrent.futures
 import contextlib
 import contextvars
 from collections.abc import Callable
-from typing import TypeVar
 
 from sqlalchemy.util import await_only, greenlet_spawn
 
 from pragmatic_ddd.application.background.threads import ReusedThreads, Task
 from pragmatic_ddd.application.durable.calls import current_call
 from pragmatic_ddd_sqlalchemy.primitives.event_loops import can_await
-
-T = TypeVar("T")
 
 _MAX_BLOCKING_THREADS = 8
 
@@ -39,7 +36,7 @@ class TaskWorkers:
 
         self._loop().call_soon_threadsafe(create)
 
-    def blocking(self, function: Callable[[], T]) -> T:
+    def blocking[T](self, function: Callable[[], T]) -> T:
         if not can_await():  # a thread is finishing the attempt of an abandoned call
             return function()
         future: concurrent.futures.Future[T] = concurrent.futures.Future()
@@ -69,10 +66,10 @@ class TaskWorkers:
         await_only(wait())
         return future.result()
 
-    def wait(self, future: "concurrent.futures.Future[None]", seconds: float) -> None:
+    def wait(self, future: concurrent.futures.Future[None], seconds: float) -> None:
         wait_on_loop(future, seconds)
 
-    def wait_together(self, future: "concurrent.futures.Future[None]") -> None:
+    def wait_together(self, future: concurrent.futures.Future[None]) -> None:
         is_done = self._awaited.get(future)
         if is_done is None:  # one wake-up of the loop serves all waiting workers
             loop = asyncio.get_running_loop()
@@ -90,6 +87,6 @@ class TaskWorkers:
         self._threads.end()
 
 
-def wait_on_loop(future: "concurrent.futures.Future[None]", seconds: float) -> None:
+def wait_on_loop(future: concurrent.futures.Future[None], seconds: float) -> None:
     """Wait in a greenlet until the future is done or the time is up. It is never cancelled."""
     await_only(asyncio.wait([asyncio.wrap_future(future)], timeout=seconds))

@@ -30,7 +30,7 @@ _LAST_CONNECTION_FACTOR = 10
 @attrs.define(eq=False)
 class _Slot:
     subscriber: str
-    granted: "concurrent.futures.Future[None] | None" = None  # only if it has to wait
+    granted: concurrent.futures.Future[None] | None = None  # only if it has to wait
     granted_at: float = 0.0
 
 

@@ -63,7 +63,7 @@ class Arrivals:
         text = message.headers.get(OCCURRED_AT) or occurred_at_in(message.payload) or ""
         try:
             return dt.datetime.fromisoformat(text) <= self._began_at
-        except (TypeError, ValueError):  # it is missing, invalid or without an offset
+        except TypeError, ValueError:  # it is missing, invalid or without an offset
             return message.event_type in self._own_names
 
 

@@ -149,6 +149,6 @@ def _time_in(message_id: str) -> dt.datetime | None:
     try:
         parsed = uuid.UUID(message_id)
         time = _EPOCH + dt.timedelta(milliseconds=parsed.int >> _BITS_AFTER_TIME)
-    except (OverflowError, ValueError):
+    except OverflowError, ValueError:
         return None
     return time if parsed.version == _UUID_VERSION else None

@@ -9,7 +9,6 @@ import datetime as dt
 import functools
 import time
 from collections.abc import Callable, Collection
-from typing import TypeVar
 
 import attrs
 import sqlalchemy as sa
@@ -38,8 +37,6 @@ from pragmatic_ddd_sqlalchemy.store.destination import DestinationRow
 from pragmatic_ddd_sqlalchemy.store.destination_timer import DestinationTimer
 from pragmatic_ddd_sqlalchemy.tables import outbox_destination_table
 from pragmatic_ddd_sqlalchemy.upgrade import LiveTables, Statement, upgrade_statements
-
-T = TypeVar("T")
 
 _logger = get_logger(__name__)
 
@@ -233,7 +230,7 @@ class Migration:
     def _is_needed(self) -> bool:
         return self._transaction(self._record.needs_migration)
 
-    def _insert(self, work: Callable[[sa.Connection], T]) -> T:
+    def _insert[T](self, work: Callable[[sa.Connection], T]) -> T:
         try:
             return self._transaction(work)
         except OutboxStoreError as error:
@@ -241,7 +238,7 @@ class Migration:
                 raise
         return self._transaction(work)  # it now finds the row of the other run
 
-    def _transaction(self, work: Callable[[sa.Connection], T]) -> T:
+    def _transaction[T](self, work: Callable[[sa.Connection], T]) -> T:
         """The store's own transactions have time limits, and need the outbox table."""
 
         def run(engine: sa.Engine) -> T:

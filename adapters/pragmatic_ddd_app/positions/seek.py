@@ -4,7 +4,7 @@ import contextlib
 import datetime as dt
 import functools
 from collections.abc import Mapping
-from typing import Literal, TypeAlias
+from typing import Literal
 
 import attrs
 
@@ -38,8 +38,8 @@ from pragmatic_ddd_sqlalchemy.statements.table_access import if_readable
 
 _CLOCK_TOLERANCE = dt.timedelta(minutes=1)
 
-_Target: TypeAlias = Literal["after-gap", "earliest", "now"] | int
-_Partitions: TypeAlias = Mapping[str, StoredPosition]
+type _Target = Literal["after-gap", "earliest", "now"] | int
+type _Partitions = Mapping[str, StoredPosition]
 
 
 @attrs.frozen

@@ -69,7 +69,7 @@ class Boundary:
         """Return the topic to which an event is published, or an empty string if it has none."""
         try:
             return "".join(self._messaging.topics([(event_type, None)]))
-        except (ConfigurationError, LookupError):  # its send reports that
+        except ConfigurationError, LookupError:  # its send reports that
             return ""
 
     def returns_through_broker(self, event_type: str) -> bool:
@@ -119,7 +119,7 @@ class Boundary:
             return resolver.topic_of_subscriber(subscriber)
         try:
             topic = "".join(self._messaging.topics([(event_type, subscriber)]))
-        except (ConfigurationError, LookupError):  # a custom resolver need not know every route
+        except ConfigurationError, LookupError:  # a custom resolver need not know every route
             return None
         return None if topic == self.topic_of(event_type) else topic
 

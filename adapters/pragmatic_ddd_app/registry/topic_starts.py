@@ -17,7 +17,7 @@ TopicsOf = Callable[[Subscription], Sequence[str]]
 
 def topic_starts(
     subscriptions: Sequence[Subscription], topics_of: TopicsOf
-) -> dict[str, "Start | None"]:
+) -> "dict[str, Start | None]":
     """Return the consumed topics, each with the ``start`` that any of its subscribers has."""
     starts: dict[str, Start | None] = {}
     for subscription in subscriptions:

@@ -2,7 +2,7 @@
 
 import importlib.util
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncEngine
@@ -34,8 +34,8 @@ from pragmatic_ddd_sqlalchemy.timers.firing import TIMER_HEADER
 if TYPE_CHECKING:
     from pragmatic_ddd_opentelemetry import Tracing
 
-EventManagerFactory: TypeAlias = Callable[[IEventSerializer], IEventManager]
-EventManagerArgument: TypeAlias = IEventManager | type[IEventManager] | EventManagerFactory
+type EventManagerFactory = Callable[[IEventSerializer], IEventManager]
+type EventManagerArgument = IEventManager | type[IEventManager] | EventManagerFactory
 
 ALL_ROLES = ("write", "relay", "consume")
 SETTINGS_ARGUMENT = "the settings argument"  # the name of that configuration source

@@ -34,7 +34,7 @@ class _Limit(NamedTuple):
     """About how many bytes of headers always fit, and the function that names an exact problem."""
 
     approximate_bytes: int
-    problem_of: Callable[[OutboxMessage, "BrokerEventManager"], str | None]
+    problem_of: "Callable[[OutboxMessage, BrokerEventManager], str | None]"
 
 
 @attrs.frozen

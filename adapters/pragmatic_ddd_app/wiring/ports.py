@@ -4,7 +4,7 @@ import contextlib
 import functools
 import inspect
 from collections.abc import Iterator, Mapping
-from typing import Any, NoReturn, TypeAlias
+from typing import Any, NoReturn
 
 import attrs
 import punq
@@ -27,7 +27,7 @@ from pragmatic_ddd_local import InMemoryEventManager
 from pragmatic_ddd_orjson import EventTypeRegistry
 from pragmatic_ddd_punq.core_services import Registration, registered_classes, registrations_of
 
-_Options: TypeAlias = Mapping[str, Any]  # the constructor checks the type of each
+type _Options = Mapping[str, Any]  # the constructor checks the type of each
 
 _ARGUMENTS: dict[type, str] = {
     IEventSerializer: "serializer",

@@ -102,7 +102,7 @@ class PulledMessage:
     """A message in a lane. Handler threads use it."""
 
     message: ReceivedMessage
-    _reader: "QueueReader"
+    _reader: QueueReader
     _position: _Position
 
     @property

@@ -1,6 +1,7 @@
 """Selects the back end for a SQLAlchemy dialect, and imports only that one."""
 
 import functools
+from typing import Any
 
 import sqlalchemy as sa
 
@@ -9,7 +10,6 @@ from pragmatic_ddd_sqlalchemy.backends.backend import Backend
 from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import IOutboxDialect
 from pragmatic_ddd_sqlalchemy.backends.interfaces.rollbacks import IRollbackRules
 from pragmatic_ddd_sqlalchemy.backends.interfaces.server import IServer
-from pragmatic_ddd_sqlalchemy.backends.interfaces.syntax import SelectT
 from pragmatic_ddd_sqlalchemy.backends.interfaces.transactions import ITransactionRules
 from pragmatic_ddd_sqlalchemy.backends.interfaces.user_columns import IUserColumns
 from pragmatic_ddd_sqlalchemy.backends.interfaces.user_tables import IUserTables
@@ -107,7 +107,9 @@ def outbox_dialect(table: sa.Table, dialect: sa.Dialect, backdating: int = 0) ->
     return backend_of(dialect).outbox(table, dialect, backdating)
 
 
-def force_index(query: SelectT, table: sa.Table, index: str) -> SelectT:
+def force_index[SelectT: sa.Select[*tuple[Any, ...]]](
+    query: SelectT, table: sa.Table, index: str
+) -> SelectT:
     """Make a query read a table by an index, on each database whose planner needs that hint."""
     for name in MYSQL:
         query = query.with_hint(table, f"FORCE INDEX ({index})", name)

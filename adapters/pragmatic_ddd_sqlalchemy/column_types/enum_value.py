@@ -8,7 +8,7 @@ this type instead::
 
 import enum
 import reprlib
-from typing import Any, TypeVar
+from typing import Any
 
 import sqlalchemy as sa
 
@@ -17,12 +17,10 @@ from pragmatic_ddd.application.inputs.arguments import check_class, check_count
 from pragmatic_ddd_sqlalchemy.errors import ColumnValueError
 from pragmatic_ddd_sqlalchemy.tables import exact_text
 
-EnumT = TypeVar("EnumT", bound=enum.Enum)
-
 _INTEGERS = range(-(2**31), 2**31)
 
 
-class EnumValueType(sa.types.TypeDecorator[EnumT]):
+class EnumValueType[EnumT: enum.Enum](sa.types.TypeDecorator[EnumT]):
     """Stores the members of an enum by value, as strings or 32-bit integers.
 
     Pass the enum's class::

@@ -199,7 +199,7 @@ class ExactDecimalType(sa.types.TypeDecorator[Decimal]):
 class ExactSqliteCompiler(SQLiteCompiler):
     """A SQLite compiler that raises ``ColumnValueError`` for expressions with mixed scales."""
 
-    def visit_binary(self, binary: "sa.BinaryExpression[Any]", *args: Any, **kwargs: Any) -> str:  # noqa: ANN401  # SQLAlchemy's signature
+    def visit_binary(self, binary: sa.BinaryExpression[Any], *args: Any, **kwargs: Any) -> str:  # noqa: ANN401  # SQLAlchemy's signature
         """Check and compile an expression with two operands."""
         _check_scales(binary.operator, [binary.left, *_right_operands(binary)])
         sql: str = super().visit_binary(binary, *args, **kwargs)  # type: ignore[no-untyped-call]
@@ -207,7 +207,7 @@ class ExactSqliteCompiler(SQLiteCompiler):
 
     def visit_expression_clauselist(
         self,
-        clauselist: "ExpressionClauseList[Any]",
+        clauselist: ExpressionClauseList[Any],
         **kwargs: Any,  # noqa: ANN401  # as above
     ) -> str:
         """Check and compile a sum or product with three or more operands."""
@@ -215,20 +215,20 @@ class ExactSqliteCompiler(SQLiteCompiler):
         sql: str = super().visit_expression_clauselist(clauselist, **kwargs)  # type: ignore[no-untyped-call]
         return sql
 
-    def visit_function(self, func: "Function[Any]", *args: Any, **kwargs: Any) -> str:  # noqa: ANN401  # as above
+    def visit_function(self, func: Function[Any], *args: Any, **kwargs: Any) -> str:  # noqa: ANN401  # as above
         """Check and compile a function call, with its constants at the scale of its amounts."""
         if not kwargs.get(_IS_COERCED):
             func = _checked_function(func)
         return super().visit_function(func, *args, **kwargs)
 
-    def visit_case(self, clause: "sa.Case[Any]", **kwargs: Any) -> str:  # noqa: ANN401  # as above
+    def visit_case(self, clause: sa.Case[Any], **kwargs: Any) -> str:  # noqa: ANN401  # as above
         """Check and compile a CASE, with its constants at the scale of its amounts."""
         if not kwargs.get(_IS_COERCED):
             clause = _checked_case(clause)
         sql: str = super().visit_case(clause, **kwargs)  # type: ignore[no-untyped-call]
         return sql
 
-    def visit_cast(self, cast: "sa.Cast[Any]", **kwargs: Any) -> str:  # noqa: ANN401  # as above
+    def visit_cast(self, cast: sa.Cast[Any], **kwargs: Any) -> str:  # noqa: ANN401  # as above
         """Check and compile a CAST. A migration rescales its amounts itself."""
         is_migration = isinstance(self.statement, sa.Insert) and (
             self.statement.table.description.startswith(_ALEMBIC_COPY)
@@ -250,7 +250,7 @@ class ExactSqliteCompiler(SQLiteCompiler):
         self._check_assignments()
         return sql
 
-    def visit_type_coerce(self, type_coerce: "sa.TypeCoerce[Any]", **kwargs: Any) -> str:  # noqa: ANN401  # as above
+    def visit_type_coerce(self, type_coerce: sa.TypeCoerce[Any], **kwargs: Any) -> str:  # noqa: ANN401  # as above
         """Compile an expression unchecked, because its author has stated what it returns."""
         kwargs[_IS_COERCED] = True
         sql: str = super().visit_type_coerce(type_coerce, **kwargs)  # type: ignore[no-untyped-call]
@@ -273,7 +273,7 @@ class ExactSqliteCompiler(SQLiteCompiler):
                 )
 
 
-def _checked_function(function: "Function[Any]") -> "Function[Any]":
+def _checked_function(function: Function[Any]) -> Function[Any]:
     name = function.name.lower()
     arguments = list(getattr(function, "clauses", ()))  # next_value() has none
     positions = _AMOUNT_ARGUMENTS.get(name, slice(None))
@@ -290,7 +290,7 @@ def _checked_function(function: "Function[Any]") -> "Function[Any]":
     return Function(function.name, *arguments, type_=function.type)
 
 
-def _checked_case(case: "sa.Case[Any]") -> "sa.Case[Any]":
+def _checked_case(case: sa.Case[Any]) -> sa.Case[Any]:
     advice = "write each constant as sa.literal(0, column.type)"
     keys = [key for key, _ in case.whens]
     results = [result for _, result in case.whens]
@@ -308,10 +308,10 @@ def _checked_case(case: "sa.Case[Any]") -> "sa.Case[Any]":
 
 def _at_one_scale(
     name: str,
-    amounts: "Sequence[sa.ColumnElement[Any]]",
+    amounts: Sequence[sa.ColumnElement[Any]],
     result_type: sa.types.TypeEngine[Any],
     advice: str,
-) -> "list[sa.ColumnElement[Any]]":
+) -> list[sa.ColumnElement[Any]]:
     """Return the operands, with each constant bound as the result's type.
 
     A constant cannot be judged by its value, because a cached statement is reused with others.
@@ -333,7 +333,7 @@ def _at_one_scale(
     return operands
 
 
-def _check_cast(cast: "sa.Cast[Any]") -> None:
+def _check_cast(cast: sa.Cast[Any]) -> None:
     source, target = cast.clause.type, cast.type
     if _changes_scale(source, target):
         raise ColumnValueError(
@@ -365,7 +365,7 @@ def _scale_of(kind: object) -> int:
 
 
 def _check_scales(
-    op: operators.OperatorType | None, operands: "Iterable[sa.ColumnElement[Any]]"
+    op: operators.OperatorType | None, operands: Iterable[sa.ColumnElement[Any]]
 ) -> None:
     """Reject an operation on an exact decimal and a number of a different scale, in any order.
 
@@ -411,7 +411,7 @@ def _check_same_scale(operation: str, other: object, scale: int) -> None:
         )
 
 
-def _right_operands(binary: "sa.BinaryExpression[Any]") -> "Sequence[sa.ColumnElement[Any]]":
+def _right_operands(binary: sa.BinaryExpression[Any]) -> Sequence[sa.ColumnElement[Any]]:
     """Return the right-hand operands. BETWEEN has two, and IN can have many."""
     right = binary.right
     if binary.operator not in _MULTI_VALUE_OPERATORS:

@@ -1,6 +1,6 @@
 """A column type that stores an id of the user's own class as a string, an integer or a UUID."""
 
-from typing import Any, NewType, TypeVar, cast
+from typing import Any, NewType, cast
 
 import sqlalchemy as sa
 
@@ -10,10 +10,8 @@ from pragmatic_ddd.domain.typed_ids import id_class
 from pragmatic_ddd_sqlalchemy.errors import ColumnValueError
 from pragmatic_ddd_sqlalchemy.tables import exact_text
 
-T = TypeVar("T")
 
-
-class IdType(sa.types.TypeDecorator[T]):
+class IdType[T](sa.types.TypeDecorator[T]):
     """Stores a typed id as text, ``BIGINT`` or ``Uuid``, and loads it as its class.
 
     Pass the id's class::

@@ -8,7 +8,7 @@ import enum
 import json
 import typing
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import sqlalchemy as sa
 from sqlalchemy.dialects import postgresql
@@ -20,8 +20,6 @@ from pragmatic_ddd_sqlalchemy.backends.selection import columns_of
 from pragmatic_ddd_sqlalchemy.errors import ColumnValueError
 from pragmatic_ddd_sqlalchemy.tables import long_text
 
-T = TypeVar("T")
-
 # JSONB returns floats of this size or larger as integers.
 _JSONB_FLOAT_LIMIT = 1e16
 
@@ -31,7 +29,7 @@ def json_document() -> sa.types.TypeEngine[Any]:
     return long_text().with_variant(postgresql.JSONB(none_as_null=True), "postgresql")
 
 
-class ValueObjectType(sa.types.TypeDecorator[T]):
+class ValueObjectType[T](sa.types.TypeDecorator[T]):
     """Stores a frozen value object, or a list, tuple, set or dictionary of them, as JSON.
 
     Its codec comes from ``ValueCodecs``::

@@ -97,7 +97,7 @@ class ApplicationLoop:
         )
 
 
-_by_dialect: "WeakKeyDictionary[sa.Dialect, ApplicationLoop]" = WeakKeyDictionary()
+_by_dialect: WeakKeyDictionary[sa.Dialect, ApplicationLoop] = WeakKeyDictionary()
 
 
 def application_loop_of(engine: sa.Engine) -> ApplicationLoop:

@@ -15,7 +15,7 @@ import asyncio
 import datetime as dt
 import threading
 from pathlib import Path
-from typing import TYPE_CHECKING, Protocol, Self, TypeAlias, TypeVar, cast, runtime_checkable
+from typing import TYPE_CHECKING, Protocol, Self, cast, runtime_checkable
 
 import attrs
 import sqlalchemy as sa
@@ -47,7 +47,7 @@ from pragmatic_ddd_sqlalchemy.primitives.event_loops import can_await, running_l
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
 
-    AnyEngine: TypeAlias = sa.Engine | AsyncEngine
+    type AnyEngine = "sa.Engine | AsyncEngine"
 else:
     # attrs copies a converter's annotation to the constructor, where a container such as punq reads
     # it. A container cannot resolve a union, and importing AsyncEngine requires greenlet.
@@ -73,9 +73,6 @@ class _AnyEngine(Protocol):
     def dispose(self) -> object: ...
 
     def execution_options(self, **options: object) -> object: ...
-
-
-E = TypeVar("E", bound=_AnyEngine)
 
 
 def create_sqlite_engine(
@@ -167,7 +164,7 @@ def accept_unprepared_sqlite(engine: sa.Engine) -> sa.Engine:
     return engine
 
 
-def read_only(engine: E) -> E:
+def read_only[E: _AnyEngine](engine: E) -> E:
     """Return a view of the engine, with the same pool, for sessions that only read.
 
     On SQLite its transactions do not take the write lock, so they neither wait for writers nor

@@ -27,7 +27,7 @@ _WRITABLE_VALUES = frozenset(
     {"off", "OFF", ""}
 )  # the last is the file name of an in-memory database
 
-_watched: "WeakSet[sa.Dialect]" = WeakSet()
+_watched: WeakSet[sa.Dialect] = WeakSet()
 
 
 def enable_failover(engine: sa.Engine) -> None:

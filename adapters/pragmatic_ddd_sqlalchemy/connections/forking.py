@@ -51,7 +51,7 @@ class ForkGate:
 
     inside: dict[object, int] = attrs.field(factory=dict, init=False)
     _forking: list[int] = attrs.field(factory=list, init=False)  # a queue of thread ids
-    _to_close: "WeakSet[sa.Engine]" = attrs.field(factory=WeakSet, init=False)
+    _to_close: WeakSet[sa.Engine] = attrs.field(factory=WeakSet, init=False)
 
     def __attrs_post_init__(self) -> None:
         around_fork(before=self._close, after=self._open)

@@ -46,7 +46,7 @@ class Outages:
             self._failed_at = monotonic()
 
 
-_by_dialect: "WeakKeyDictionary[sa.Dialect, Outages]" = WeakKeyDictionary()
+_by_dialect: WeakKeyDictionary[sa.Dialect, Outages] = WeakKeyDictionary()
 
 
 def outages_of(engine: sa.Engine) -> Outages:

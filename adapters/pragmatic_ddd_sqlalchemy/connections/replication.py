@@ -14,7 +14,7 @@ from typing import Any
 import sqlalchemy as sa
 
 
-def replication_barrier(query: "sa.Select[*tuple[Any, ...]]") -> "sa.Select[*tuple[Any, ...]]":
+def replication_barrier(query: sa.Select[*tuple[Any, ...]]) -> sa.Select[*tuple[Any, ...]]:
     """Return a query that writes to the WAL by locking one of the rows that ``query`` finds.
 
     ``FOR KEY SHARE`` is the weakest lock: it blocks no update that leaves the keys unchanged.

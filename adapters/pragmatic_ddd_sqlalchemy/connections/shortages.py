@@ -11,7 +11,7 @@ only if the server's messages are in English, because a failed connect has no er
 import math
 from collections.abc import Callable
 from time import monotonic
-from typing import Protocol, TypeVar
+from typing import Protocol
 from weakref import WeakKeyDictionary
 
 import attrs
@@ -19,8 +19,6 @@ import sqlalchemy as sa
 
 from pragmatic_ddd_sqlalchemy.errors import is_too_many_connections
 from pragmatic_ddd_sqlalchemy.primitives.event_loops import sleep
-
-T = TypeVar("T")
 
 _LASTS_SECONDS = 30.0
 # The server counts a closed connection until its session has ended.
@@ -40,7 +38,7 @@ class Shortage:
     """The refused connections of one engine in this process. Thread-safe."""
 
     # Unlike a WeakSet, it can be copied while another thread adds to it.
-    _holders: "WeakKeyDictionary[IConnectionHolder, None]" = attrs.Factory(WeakKeyDictionary)
+    _holders: WeakKeyDictionary[IConnectionHolder, None] = attrs.Factory(WeakKeyDictionary)
     _refused_at: float = -math.inf
     _freed_at: float = -math.inf
 
@@ -60,7 +58,7 @@ class Shortage:
             if (holder := reference()) is not None and holder.close_spare_connections():
                 self._freed_at = monotonic()
 
-    def connect(self, connect: Callable[[], T]) -> T:
+    def connect[T](self, connect: Callable[[], T]) -> T:
         """Call ``connect``, and again if it is refused while the holders close connections."""
         deadline = monotonic() + 2 * _CLOSING_SECONDS
         while True:
@@ -75,7 +73,7 @@ class Shortage:
             sleep(_RETRY_SECONDS)
 
 
-_by_dialect: "WeakKeyDictionary[sa.Dialect, Shortage]" = WeakKeyDictionary()
+_by_dialect: WeakKeyDictionary[sa.Dialect, Shortage] = WeakKeyDictionary()
 
 
 def shortage_of(engine: sa.Engine) -> Shortage:

@@ -14,7 +14,6 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from typing import TypeVar
 from weakref import WeakSet
 
 import attrs
@@ -30,8 +29,6 @@ from pragmatic_ddd_sqlalchemy.connections.shortages import shortage_of
 from pragmatic_ddd_sqlalchemy.errors import is_too_many_connections
 from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
 from pragmatic_ddd_sqlalchemy.primitives.event_loops import sleep
-
-T = TypeVar("T")
 
 # Polls with similar intervals coincide, which would keep a connection open for each of them. In a
 # quiet pool, with fewer than this many calls in this time, they take turns on the first one.
@@ -89,7 +86,7 @@ class ShrinkingPool:
         """Whether it may hold connections that could become spare."""
         return bool(self._copies) and isinstance(self._engine.pool, sa.QueuePool)
 
-    def run(self, work: Callable[[sa.Engine], T]) -> T:
+    def run[T](self, work: Callable[[sa.Engine], T]) -> T:
         """Call ``work`` with the oldest free copy, whose connection has prepared most statements.
 
         Raises:

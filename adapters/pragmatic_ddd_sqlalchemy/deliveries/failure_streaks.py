@@ -118,7 +118,7 @@ def _recently_skipped(
 
 def _latest(
     deliveries: sa.Table, group: str, subscriber: str, status: DeliveryStatus
-) -> "sa.Select[Any]":
+) -> sa.Select[Any]:
     """Return a query for a subscriber's deliveries in one status, newest first."""
     query = (
         sa.select(*deliveries.c[column_names(_Delivery)])

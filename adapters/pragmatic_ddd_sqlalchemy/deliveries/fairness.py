@@ -203,7 +203,7 @@ class FairLines:
 def _parsed_headers(text: str | None) -> Mapping[str, object]:
     try:
         headers = json.loads(text or "{}")
-    except (TypeError, ValueError):  # the claim dead-letters an unreadable row
+    except TypeError, ValueError:  # the claim dead-letters an unreadable row
         return {}
     return headers if isinstance(headers, dict) else {}
 

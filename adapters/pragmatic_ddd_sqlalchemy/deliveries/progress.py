@@ -74,16 +74,14 @@ class Progress:
         has_changed = blank.execute(connection, [{"id": row_id, **_BLANK} for row_id in ids])
         return len(ids) if has_changed else 0
 
-    def _last_arrival(
-        self, connection: sa.Connection, done: "sa.Select[Any]"
-    ) -> dt.datetime | None:
+    def _last_arrival(self, connection: sa.Connection, done: sa.Select[Any]) -> dt.datetime | None:
         columns = self.deliveries.c
         latest = done.with_only_columns(columns.created_at).order_by(columns.status_at.desc())
         return max(map(utc, connection.scalars(latest.limit(_SAMPLED_DELIVERIES))), default=None)
 
     def _finished(
         self, group: Group, subscriber: str, status: DeliveryStatus, until: dt.datetime
-    ) -> "sa.Select[Any]":
+    ) -> sa.Select[Any]:
         columns = self.deliveries.c
         query = sa.select(columns.id).where(
             columns.status == status.value,

@@ -4,7 +4,7 @@ import contextlib
 import datetime as dt
 import threading
 from collections.abc import Callable
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import sqlalchemy as sa
 
@@ -21,15 +21,13 @@ from pragmatic_ddd_sqlalchemy.store.notifications import store_call
 from pragmatic_ddd_sqlalchemy.tables import outbox_message
 from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
 
-T = TypeVar("T")
-
 _MAX_CONNECTIONS = 5
 
 
 class IWriteTransactions(Protocol):
     """Runs functions in transactions; see ``StoreTransactions``."""
 
-    def write(self, work: Callable[[sa.Connection], T]) -> T: ...
+    def write[T](self, work: Callable[[sa.Connection], T]) -> T: ...
 
 
 class ITransactions(IWriteTransactions, Protocol):
@@ -43,9 +41,9 @@ class ITransactions(IWriteTransactions, Protocol):
     def shortcuts(self) -> Shortcuts:
         """The shortcuts that the stores may take."""
 
-    def read(self, work: Callable[[sa.Connection], T]) -> T: ...
+    def read[T](self, work: Callable[[sa.Connection], T]) -> T: ...
 
-    def single(self, work: Callable[[sa.Connection], T]) -> T: ...
+    def single[T](self, work: Callable[[sa.Connection], T]) -> T: ...
 
 
 class DeliveryTransactions:
@@ -72,17 +70,17 @@ class DeliveryTransactions:
         writers = 1 if self.locks_database else _MAX_CONNECTIONS
         self._slots = threading.Semaphore(min(writers, capacity_of(engine) or writers))
 
-    def write(self, work: Callable[[sa.Connection], T]) -> T:
+    def write[T](self, work: Callable[[sa.Connection], T]) -> T:
         """Run ``work`` at READ COMMITTED and commit, again after a conflict."""
         with self._slots:
             return self._limited(lambda: self._write(work))
 
-    def read(self, work: Callable[[sa.Connection], T]) -> T:
+    def read[T](self, work: Callable[[sa.Connection], T]) -> T:
         """Run read-only ``work``."""
         with contextlib.nullcontext() if self.locks_database else self._slots:
             return self._limited(lambda: self._inner.read(work))
 
-    def single(self, work: Callable[[sa.Connection], T]) -> T:
+    def single[T](self, work: Callable[[sa.Connection], T]) -> T:
         """Run ``work`` of which only the last statement writes or locks, without a transaction.
 
         It must not rely on the planner settings.
@@ -94,14 +92,14 @@ class DeliveryTransactions:
         """Close the pool. The next call opens a new one."""
         self._inner.pool.close()
 
-    def _write(self, work: Callable[[sa.Connection], T]) -> T:
+    def _write[T](self, work: Callable[[sa.Connection], T]) -> T:
         return self._inner.write(lambda connection: self._run(connection, work))
 
-    def _limited(self, run: Callable[[], T]) -> T:
+    def _limited[T](self, run: Callable[[], T]) -> T:
         with store_call(self._timeout) as watch, watch:
             watch.subject = self._wait  # for the relay's health check
             return run()
 
-    def _run(self, connection: sa.Connection, work: Callable[[sa.Connection], T]) -> T:
+    def _run[T](self, connection: sa.Connection, work: Callable[[sa.Connection], T]) -> T:
         self._writes.open(connection)
         return work(connection)

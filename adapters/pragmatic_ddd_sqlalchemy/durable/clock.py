@@ -6,9 +6,8 @@ data, so a clock maps that reading instead of providing one. The pytest plugin p
 
 import datetime as dt
 from collections.abc import Callable
-from typing import TypeAlias
 
-Clock: TypeAlias = Callable[[dt.datetime], dt.datetime]
+type Clock = Callable[[dt.datetime], dt.datetime]
 
 
 def database_clock(database_time: dt.datetime) -> dt.datetime:

@@ -1,14 +1,14 @@
 """The rows of the durable tables. A module defines the projections that only it reads."""
 
 import datetime as dt
-from typing import TypeAlias, TypedDict
+from typing import TypedDict
 
 from pragmatic_ddd.ports.deliveries import ClaimedDelivery
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_sqlalchemy.rows import message_of
 
 # Drivers return text, a naive time or the session's time zone. Read it with ``utc``.
-StoredTime: TypeAlias = dt.datetime | str
+type StoredTime = dt.datetime | str
 
 
 class SubscriptionRow(TypedDict):

@@ -32,7 +32,7 @@ class ValueLayout:
     path: str
     kind: type
     is_optional: bool
-    parts: Mapping[str, "str | ValueLayout"]
+    parts: Mapping[str, str | ValueLayout]
     arguments: Mapping[str, str]
     _needs_check: bool = attrs.field(
         init=False,
@@ -109,7 +109,7 @@ def _differs_when_stored(part: str | ValueLayout, given: object, kept: object) -
     try:
         # NaN, or an object that compares by identity, differs even from its own copy.
         return bool(given != kept and given == copy.copy(given))
-    except (TypeError, ValueError):  # an array in a custom column has no truth value
+    except TypeError, ValueError:  # an array in a custom column has no truth value
         return False
 
 

@@ -388,7 +388,7 @@ def _latest(event: AwaitedEvent, deliveries: dict[AwaitedEvent, _Delivery]) -> A
 
 def _rows(
     connection: sa.Connection,
-    query: "sa.Select[Any]",
+    query: sa.Select[Any],
     column: sa.ColumnElement[str],
     keys: Iterable[str],
 ) -> Iterator[Any]:

@@ -53,7 +53,7 @@ def with_progress(
     return report
 
 
-def _newest_sent(connection: sa.Connection, table: sa.Table) -> "sa.Select[Any]":
+def _newest_sent(connection: sa.Connection, table: sa.Table) -> sa.Select[Any]:
     sql = FilterSql(table, connection.dialect)
     row = table.c
     # Without the CASE, statistics from before any row was sent could lead to a table scan.

@@ -4,7 +4,7 @@ import datetime as dt
 import functools
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping
-from typing import Any, TypedDict, TypeVar
+from typing import Any, TypedDict
 
 import attrs
 import sqlalchemy as sa
@@ -32,8 +32,6 @@ from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql
 from pragmatic_ddd_sqlalchemy.statements.table_access import has_tables
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
 from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
-
-T = TypeVar("T")
 
 _UNFINISHED = (SagaStatus.RUNNING, SagaStatus.WAITING)
 _MAX_DETAILS = 1000
@@ -261,7 +259,7 @@ class SagaOperations:
         while name := connection.scalar(query.where(column > name)) or "":
             yield name
 
-    def _select_failures(self, *columns: sa.ColumnElement[Any]) -> "sa.Select[Any]":
+    def _select_failures(self, *columns: sa.ColumnElement[Any]) -> sa.Select[Any]:
         table = self._deliveries
         query = by_status(table, BLOCKING, *columns).where(table.c.saga_key.is_not(None))
         return query.where(table.c.consumer_group == self._group) if self._group else query
@@ -334,7 +332,7 @@ class SagaOperations:
                 last_error=errors.get(row["owner_key"]),
             )
 
-    def _read(self, work: Callable[[sa.Connection], T]) -> T | None:
+    def _read[T](self, work: Callable[[sa.Connection], T]) -> T | None:
         tables = self._table, self._deliveries
         return self._transactions.read(
             lambda connection: work(connection) if has_tables(tables, connection) else None

@@ -55,7 +55,7 @@ def count_waiting_jobs(
         unsent = unsent.where(outbox.c.event_type.in_(names))
         stored = stored.where(subscriber.owns(deliveries))
 
-    def count(query: "sa.Select[*tuple[object, ...]]", table: sa.Table) -> Counter[str]:
+    def count(query: sa.Select[*tuple[object, ...]], table: sa.Table) -> Counter[str]:
         name = table.c.event_type
         jobs = query.where(table.c.aggregate_type == name)
         counts = jobs.add_columns(sa.func.count(table.c.message_id.distinct())).group_by(name)

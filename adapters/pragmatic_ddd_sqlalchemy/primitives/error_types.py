@@ -4,7 +4,7 @@ import contextlib
 import functools
 import pickle
 from types import BuiltinFunctionType, MemberDescriptorType
-from typing import Any, ClassVar, TypeVar, cast
+from typing import Any, ClassVar, cast
 
 from sqlalchemy.exc import DontWrapMixin, OperationalError
 
@@ -14,8 +14,6 @@ from pragmatic_ddd.errors import (
     InfrastructureError,
     OutboxStoreError,
 )
-
-ErrorT = TypeVar("ErrorT", bound=OutboxStoreError)
 
 # Pickles, spans and tracebacks name a class by its module, which has been released.
 _MODULE = "pragmatic_ddd_sqlalchemy.errors"
@@ -86,7 +84,9 @@ class ColumnValueError(InfrastructureError, DontWrapMixin):
         return f"invalid value for a column of {self.column_type}: {self.reason}"
 
 
-def also_matching(kind: type[ErrorT], message: str, original: Exception) -> ErrorT:
+def also_matching[ErrorT: OutboxStoreError](
+    kind: type[ErrorT], message: str, original: Exception
+) -> ErrorT:
     """Return an error of this kind that ``except`` clauses for the original error catch as well.
 
     It has the original's attributes. If the original's class cannot be extended, as with some

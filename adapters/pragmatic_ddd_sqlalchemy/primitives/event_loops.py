@@ -10,12 +10,10 @@ import contextlib
 import sys
 import time
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 import sqlalchemy as sa
 from sqlalchemy.util import concurrency
-
-T = TypeVar("T")
 
 _POLL_SECONDS = 0.5
 _CLOSE_TIMEOUT_SECONDS = 1.0
@@ -42,7 +40,7 @@ def sleep(seconds: float) -> None:
         time.sleep(seconds)
 
 
-def call_on(
+def call_on[T](
     loop: asyncio.AbstractEventLoop,
     coroutine: Coroutine[Any, Any, T],
     cancel_if: Callable[[], bool] = lambda: False,
@@ -73,7 +71,7 @@ def call_on(
     return future.result()
 
 
-async def uninterrupted(awaitable: Awaitable[T]) -> T:
+async def uninterrupted[T](awaitable: Awaitable[T]) -> T:
     """Await something to its end, and only then raise any cancellation that came meanwhile."""
     task = asyncio.ensure_future(awaitable)
     cancellation = None

@@ -12,7 +12,7 @@ on PostgreSQL for the second.
 import hashlib
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Self
 
 import attrs
 import sqlalchemy as sa
@@ -26,8 +26,6 @@ from pragmatic_ddd.ports import PageRequest, PageResult, ScrollPosition, ScrollR
 from pragmatic_ddd_sqlalchemy.backends.interfaces.user_columns import rounded_key_error
 from pragmatic_ddd_sqlalchemy.backends.selection import find_backend
 from pragmatic_ddd_sqlalchemy.errors import conflicts_translated, translated
-
-RowT = TypeVar("RowT")
 
 Condition = sa.ColumnElement[bool]
 
@@ -296,7 +294,7 @@ def _check_max_size(_: object, attribute: "attrs.Attribute[Any]", value: int | N
 
 
 @attrs.frozen(eq=False)
-class OrderedQuery(Generic[RowT]):
+class OrderedQuery[RowT]:
     """A SELECT with a total order and a row mapper, for pagination and scrolling.
 
     It holds no session, so create it once and reuse it::

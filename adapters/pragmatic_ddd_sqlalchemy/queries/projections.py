@@ -7,7 +7,7 @@ A view is written only if it is newer than the stored one::
 """
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import attrs
 import sqlalchemy as sa
@@ -29,11 +29,9 @@ from pragmatic_ddd_sqlalchemy.session.structure.keys import key_value
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncSession
 
-ViewT = TypeVar("ViewT", bound=attrs.AttrsInstance)
-
 
 @attrs.frozen(eq=False)
-class SqlAlchemyProjectionMaterializer(Generic[ViewT]):
+class SqlAlchemyProjectionMaterializer[ViewT: attrs.AttrsInstance]:
     """Writes and removes the views in one table, and tracks their versions.
 
     It is also the table's ``IReadModelVersionResolver``. On PostgreSQL, keep the default isolation

@@ -5,7 +5,6 @@ The rows are passed as one JSON parameter, so a statement's text does not depend
 
 import datetime as dt
 from collections.abc import Callable, Mapping, Sequence
-from typing import Generic
 
 import attrs
 import sqlalchemy as sa
@@ -13,7 +12,7 @@ import sqlalchemy as sa
 from pragmatic_ddd_sqlalchemy.backends.backend import Backend
 from pragmatic_ddd_sqlalchemy.backends.interfaces.syntax import key_columns
 from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
-from pragmatic_ddd_sqlalchemy.primitives.sql import RowT, Values, as_rows, column_names
+from pragmatic_ddd_sqlalchemy.primitives.sql import Values, as_rows, column_names
 from pragmatic_ddd_sqlalchemy.rows import batches
 from pragmatic_ddd_sqlalchemy.statements.table_sql import TableSql
 
@@ -29,7 +28,7 @@ def time_parameter(connection: sa.Connection, moment: dt.datetime) -> dt.datetim
 
 
 @attrs.frozen
-class BatchQuery(Generic[RowT]):
+class BatchQuery[RowT: Mapping[str, object]]:
     """A query that takes a list of keys."""
 
     sql: TableSql
@@ -71,7 +70,7 @@ class BatchSql:
     table: sa.Table
     batch_table: sa.Table | None = None
 
-    def select(
+    def select[RowT: Mapping[str, object]](
         self,
         row_type: type[RowT],
         *,

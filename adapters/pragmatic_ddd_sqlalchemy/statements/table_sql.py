@@ -2,7 +2,6 @@
 
 import datetime as dt
 from collections.abc import Callable, Mapping
-from typing import TypeAlias
 
 import attrs
 import sqlalchemy as sa
@@ -12,7 +11,7 @@ from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
 from pragmatic_ddd_sqlalchemy.primitives.sql import Sql, render
 from pragmatic_ddd_sqlalchemy.rows import utc
 
-Text: TypeAlias = str | Callable[[Backend], str | None]
+type Text = str | Callable[[Backend], str | None]
 
 
 @attrs.frozen(eq=False)

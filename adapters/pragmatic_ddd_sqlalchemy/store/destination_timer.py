@@ -109,7 +109,7 @@ class DestinationTimer:
         try:
             fields: dict[str, Any] = json.loads(payload or "")
             is_fence = fields["present"] == _FENCE
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             return {}
         return {} if is_fence else fields
 

@@ -17,7 +17,7 @@ import datetime as dt
 import math
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 import attrs
 import sqlalchemy as sa
@@ -43,7 +43,6 @@ from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
 if TYPE_CHECKING:  # only a service with a broker loads it
     from pragmatic_ddd_sqlalchemy.timers.unsent_events import UnsentEvents
 
-T = TypeVar("T")
 _Identity = tuple[int, str, str]  # row id, saga and message id, because either id can be reused
 
 # The message id follows it. A stored format: see ADR 0040.
@@ -67,7 +66,7 @@ class ISagaKeys(Protocol):
 class IRead(Protocol):
     """Runs a function in a read-only transaction."""
 
-    def __call__(self, work: Callable[[sa.Connection], T], /) -> T: ...
+    def __call__[T](self, work: Callable[[sa.Connection], T], /) -> T: ...
 
 
 class _UnfinishedDelivery(DeliveryId):
@@ -173,7 +172,7 @@ class TimeoutHolds:
     def scan_in(self, connection: sa.Connection) -> UnfinishedEvents:
         """Run a whole scan in the caller's transaction."""
 
-        def read(work: Callable[[sa.Connection], T]) -> T:
+        def read[T](work: Callable[[sa.Connection], T]) -> T:
             return work(connection)
 
         return next(result for result in self.scan(read) if result is not None)

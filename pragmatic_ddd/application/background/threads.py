@@ -110,7 +110,7 @@ class Task:
     _lock: threading.Lock = attrs.field(factory=threading.Lock, init=False)
     _is_over: threading.Event = attrs.field(factory=threading.Event, init=False)
 
-    def begin(self, start: "StartTask") -> bool:
+    def begin(self, start: StartTask) -> bool:
         """Submit the task. If no thread is available, cancel it and return false.
 
         Raises:
@@ -182,7 +182,7 @@ class ReusedThreads:
     """
 
     # A stack with atomic removal. Light traffic reuses the top thread, so that the others end.
-    _idle: "dict[SimpleQueue[Task | None], None]" = attrs.field(factory=dict, init=False)
+    _idle: dict[SimpleQueue[Task | None], None] = attrs.field(factory=dict, init=False)
     _is_ending: bool = attrs.field(default=False, init=False)
 
     def start(self, task: Task) -> None:
@@ -210,7 +210,7 @@ class ReusedThreads:
             del task  # do not keep the task's data alive while idle
             task = self._next(mailbox)
 
-    def _next(self, mailbox: "SimpleQueue[Task | None]") -> Task | None:
+    def _next(self, mailbox: SimpleQueue[Task | None]) -> Task | None:
         with contextlib.suppress(Empty):
             return mailbox.get(block=not self._is_ending, timeout=IDLE_SECONDS)
         try:

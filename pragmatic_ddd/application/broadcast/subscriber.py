@@ -10,7 +10,6 @@ broker acknowledges it. Durable broadcasts of one aggregate stay in order only u
 
 import json
 from collections.abc import Callable, Mapping
-from typing import Generic, TypeVar
 
 import attrs
 from attrs import validators
@@ -25,11 +24,9 @@ from pragmatic_ddd.errors import BroadcastEnvelopeError
 from pragmatic_ddd.ports.broadcast import AggregateMessageEnvelope, IBroadcastMessenger
 from pragmatic_ddd.ports.message_headers import OPERATION_CODE
 
-EventT = TypeVar("EventT", bound=DomainEvent)
-
 
 @attrs.frozen(kw_only=True)
-class BroadcastSubscriber(Generic[EventT]):
+class BroadcastSubscriber[EventT: DomainEvent]:
     """Sends one message per event, using the event id as the message id.
 
     The message inherits the event's position, its correlation and causation ids and its trace

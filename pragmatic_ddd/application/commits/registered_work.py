@@ -3,7 +3,7 @@
 import contextlib
 import functools
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import attrs
 
@@ -20,11 +20,9 @@ from pragmatic_ddd.errors import BrokenRuleAggregateError, DomainError
 from pragmatic_ddd.ports.repositories import IRepository
 from pragmatic_ddd.ports.unit_of_work import DryRunResult
 
-AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
-
 
 @attrs.frozen(kw_only=True)
-class Registration(Generic[AggregateT]):
+class Registration[AggregateT: AggregateRoot]:
     """An aggregate with the logic to apply, the rule to check and the repository to save it to."""
 
     aggregate: AggregateT
@@ -78,7 +76,7 @@ class RegisteredWork:
     def __bool__(self) -> bool:
         return bool(self._registrations)
 
-    def register(self, registration: Registration[AggregateT]) -> None:
+    def register[AggregateT: AggregateRoot](self, registration: Registration[AggregateT]) -> None:
         """Append a registration; an aggregate may have several."""
         self._registrations.append(registration)
         note_tracked(registration.aggregate)

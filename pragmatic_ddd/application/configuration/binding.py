@@ -6,7 +6,7 @@ import difflib
 import functools
 import re
 from collections.abc import Collection, Iterator, Mapping
-from typing import Any, TypeVar, cast, get_type_hints
+from typing import Any, cast, get_type_hints
 
 import attrs
 
@@ -41,7 +41,6 @@ from pragmatic_ddd.ports.configuration import IConfigurationSource
 
 _misuse = MisuseLog(__name__)
 _UNKNOWN_KEY = "unknown setting %s is ignored; the nearest valid key is %s"
-ConfigT = TypeVar("ConfigT", bound=attrs.AttrsInstance)
 _Field = tuple["attrs.Attribute[Any]", object]
 
 _UNSET = object()
@@ -56,7 +55,9 @@ _BUILT_IN = (*_RESERVED, "KAFKA", "RABBITMQ", "REDIS", "ROCKETMQ", "ROCKETMQ_GRP
 _CACHED_CONFIGS = 128  # each start of an application binds about 15
 
 
-def bind(config_type: type[ConfigT], source: IConfigurationSource, *, prefix: str) -> ConfigT:
+def bind[ConfigT: attrs.AttrsInstance](
+    config_type: type[ConfigT], source: IConfigurationSource, *, prefix: str
+) -> ConfigT:
     """Create a config object from settings. Fields without a setting keep their defaults.
 
     Use it for a service's own settings::
@@ -207,7 +208,7 @@ class _Binder:
                 return True
         return any(str(key).startswith(f"{prefix}.") for key in keys_of(self.source))
 
-    def _unknown_keys(self, prefix: str, fields: Mapping[str, "_Field"]) -> Iterator[str]:
+    def _unknown_keys(self, prefix: str, fields: Mapping[str, _Field]) -> Iterator[str]:
         """Report unknown keys directly under the prefix. Deeper keys belong to other configs."""
         settings = [key for key, (_, kind) in fields.items() if _config_type(kind) is None]
         for key in map(str, keys_of(self.source)):
@@ -314,7 +315,7 @@ def _secret_detail(field: "attrs.Attribute[Any]", error: ValueError, *, is_parse
 
 
 def _redacted_reason(
-    error: Exception, fields: Mapping[str, "_Field"], values: Mapping[str, object]
+    error: Exception, fields: Mapping[str, _Field], values: Mapping[str, object]
 ) -> str:
     reason = _reason(error)
     if isinstance(error, RedactedValueError):

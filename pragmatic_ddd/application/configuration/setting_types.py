@@ -134,7 +134,7 @@ def _typed(kind: type, message: str, parse_text: Callable[[str], object]) -> Par
             return value
         try:
             return parse_text(value.strip() if isinstance(value, str) else "")
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             raise ValueError(message) from None
 
     return parse

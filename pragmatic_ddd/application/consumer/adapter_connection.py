@@ -13,7 +13,7 @@ import logging
 import threading
 import time
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 import attrs
 
@@ -23,8 +23,6 @@ from pragmatic_ddd.application.background.periodic import Reminder
 from pragmatic_ddd.application.background.threads import WakeUp, join_all, start_thread
 from pragmatic_ddd.application.logs.log_lines import describe_error
 from pragmatic_ddd.errors import SourceUnavailableError
-
-T = TypeVar("T")
 
 _logger = get_logger(__name__)
 
@@ -113,7 +111,7 @@ class AdapterConnection:
                     return f"{call.name} has not returned within {self.timeout.total_seconds():g} s"
         return None
 
-    def call(
+    def call[T](
         self, method: Callable[..., Awaitable[T] | T], *arguments: object, on: int | None = None
     ) -> T:
         """Call one of the adapter's methods, and return its result.
@@ -214,7 +212,7 @@ class AdapterConnection:
             level = logging.DEBUG if has_failed else logging.WARNING
             _logger.log(level, "cannot disconnect from %s: %s", self.name, _describe(error))
 
-    def _run(self, method: Callable[..., Awaitable[T] | T], *arguments: object) -> T:
+    def _run[T](self, method: Callable[..., Awaitable[T] | T], *arguments: object) -> T:
         result = method(*arguments)
         if not inspect.isawaitable(result):
             return result
@@ -227,7 +225,7 @@ class AdapterConnection:
         finally:
             future.cancel()
 
-    async def _bounded(self, call: Awaitable[T]) -> T:
+    async def _bounded[T](self, call: Awaitable[T]) -> T:
         seconds = self.timeout.total_seconds()
         limit = asyncio.timeout(seconds)
         try:

@@ -14,17 +14,16 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
-from typing import Generic
 
 import attrs
 
-from pragmatic_ddd.ports.consumer import InboundMessage, RawT
+from pragmatic_ddd.ports.consumer import InboundMessage
 
 _MAX_WAIT_SECONDS = 3600.0
 
 
 @attrs.define(eq=False)
-class _Lane(Generic[RawT]):
+class _Lane[RawT]:
     name: Hashable
     waiting: deque[InboundMessage[RawT]] = attrs.Factory(deque)
     running: int = 0
@@ -32,7 +31,7 @@ class _Lane(Generic[RawT]):
     unbatched: int = 0  # the number of messages to hand out one at a time
 
 
-class Lanes(Generic[RawT]):
+class Lanes[RawT]:
     """The unacknowledged messages of one source; see ``ILanes``. Thread-safe."""
 
     def __init__(self) -> None:
@@ -244,6 +243,6 @@ class Lanes(Generic[RawT]):
                 self._condition_met.notify_all()
 
 
-def _can_share_a_batch(message: InboundMessage[RawT]) -> bool:
+def _can_share_a_batch[RawT](message: InboundMessage[RawT]) -> bool:
     is_special = message.is_exclusive or message.is_last_attempt or message.rejection is not None
     return not is_special and (not message.not_before or message.not_before <= time.monotonic())

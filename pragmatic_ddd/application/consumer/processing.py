@@ -38,12 +38,12 @@ from pragmatic_ddd.application.events.retries import (
 from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd.application.logs.log_fields import inbound_fields
 from pragmatic_ddd.errors import EventDeserializationError, SourceUnavailableError
-from pragmatic_ddd.ports.consumer import Failure, InboundMessage, RawT, ReceivedEvent
+from pragmatic_ddd.ports.consumer import Failure, InboundMessage, ReceivedEvent
 
 ERROR_BACKOFF_SECONDS: Final = 1.0
 _MAX_REMEMBERED_LANES = 1000
 
-DeadLetter = Callable[[InboundMessage[RawT], Failure], None]
+type DeadLetter[RawT] = Callable[[InboundMessage[RawT], Failure], None]
 
 
 @attrs.define(eq=False, kw_only=True)
@@ -95,7 +95,7 @@ class MessageProcessor:
         """Return whether messages wait for the database, are being retried, or take long."""
         return self._monitor.check_health()
 
-    def attempt(
+    def attempt[RawT](
         self,
         message: InboundMessage[RawT],
         dead_letter: DeadLetter[RawT],
@@ -247,7 +247,7 @@ class MessageProcessor:
             report_failed_try(logger, message.description, failure, self.redeliveries)
         return failure
 
-    def _dead_letter(
+    def _dead_letter[RawT](
         self, message: InboundMessage[RawT], failure: Failure, write: DeadLetter[RawT]
     ) -> bool:
         with contextlib.suppress(EventDeserializationError):

@@ -31,12 +31,12 @@ class LastTurns(NamedTuple):
 
     even: float
     steady: float
-    burst: "Burst | None"
+    burst: Burst | None
     start: float
     calls: int
 
     @classmethod
-    def starting_at(cls, even: float, burst: "Burst | None" = None) -> "LastTurns":
+    def starting_at(cls, even: float, burst: Burst | None = None) -> LastTurns:
         """Return schedules on which no turn up to ``even`` is saved."""
         return cls(even=even, steady=even, burst=burst, start=even, calls=0)
 

@@ -21,7 +21,7 @@ class CallClock:
         timeout_seconds: The same in seconds, or infinity.
     """
 
-    def __init__(self, timeout: dt.timedelta | None, lock: "threading.RLock") -> None:
+    def __init__(self, timeout: dt.timedelta | None, lock: threading.RLock) -> None:
         self.timeout = timeout
         self.timeout_seconds = math.inf if timeout is None else timeout.total_seconds()
         self._running_since = time.monotonic()

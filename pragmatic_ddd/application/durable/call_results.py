@@ -1,7 +1,6 @@
 """The ways in which a handler's call can end. ``processing`` turns each into a ``StepOutcome``."""
 
 import enum
-from typing import TypeAlias
 
 import attrs
 
@@ -58,7 +57,7 @@ class Failed:
     is_still_running: bool = False
 
 
-CallResult: TypeAlias = Committed | Returned | Throttled | Skipped | Failed
+type CallResult = Committed | Returned | Throttled | Skipped | Failed
 
 
 def is_interrupted(result: CallResult) -> bool:

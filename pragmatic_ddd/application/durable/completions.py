@@ -28,7 +28,7 @@ class _Group:
     """The deliveries of one shared commit, and its outcome."""
 
     deliveries: list[ClaimedDelivery] = attrs.Factory(list)
-    settled: "Future[None]" = attrs.Factory(Future)
+    settled: Future[None] = attrs.Factory(Future)
     marked: Collection[ClaimedDelivery] = ()
     error: OutboxStoreError | None = None
 

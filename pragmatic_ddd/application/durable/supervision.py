@@ -12,7 +12,7 @@ import functools
 import threading
 import time
 from collections.abc import Callable, Collection
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd._plain_text import escape_controls
@@ -25,11 +25,10 @@ from pragmatic_ddd.ports.deliveries import ClaimedQueue
 
 _logger = get_logger(__name__)
 
-T = TypeVar("T")
 
 _EXECUTOR_SECONDS = 60.0
 
-_current_supervisor: "contextvars.ContextVar[CallSupervisor | None]" = contextvars.ContextVar(
+_current_supervisor: contextvars.ContextVar[CallSupervisor | None] = contextvars.ContextVar(
     "call_supervisor", default=None
 )
 
@@ -80,7 +79,7 @@ class CallSupervisor:
         running = self._running.copy()
         return {queue for call in calls if call in running for queue in running[call].queues}
 
-    def run(
+    def run[T](
         self,
         call: HandlerCall,
         function: Callable[[], T],
@@ -111,7 +110,7 @@ class CallSupervisor:
                 with contextlib.suppress(RuntimeError):  # the next round tries again
                     start_thread("durable-skip", end)
 
-    def _run_in_new_context(
+    def _run_in_new_context[T](
         self, call: HandlerCall, function: Callable[[], T], running: _Running
     ) -> T:
         context = contextvars.Context()

@@ -34,7 +34,7 @@ class ClusterHealth:
     monotonic: Callable[[], float] = time.monotonic
     _brokers: dict[str, _Broker] = attrs.field(factory=dict, init=False)
     # Reentrant, because a signal handler may publish.
-    _lock: "threading.RLock" = attrs.field(factory=threading.RLock, init=False, repr=False)
+    _lock: threading.RLock = attrs.field(factory=threading.RLock, init=False, repr=False)
 
     def add(self, names: Iterable[str]) -> None:
         """Register brokers. The other methods ignore a broker that is not registered."""

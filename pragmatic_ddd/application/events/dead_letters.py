@@ -7,7 +7,7 @@ import pickle
 import tempfile
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from typing import IO, Generic, TypeAlias, TypeVar
+from typing import IO
 
 import attrs
 
@@ -16,9 +16,7 @@ from pragmatic_ddd.errors import ConfigurationError, EventDeserializationError
 from pragmatic_ddd.ports.dead_letters import ConsumerDeadLetter
 from pragmatic_ddd.ports.foreign_message import ForeignMessage
 
-SourceT = TypeVar("SourceT")
-
-StoredLetter: TypeAlias = tuple[ConsumerDeadLetter, SourceT]
+type StoredLetter[SourceT] = tuple[ConsumerDeadLetter, SourceT]
 """A dead letter, and whatever its adapter needs to copy or remove it, apart from its body."""
 
 _FOREIGN = "dead_letter_foreign_"  # the prefix of the headers that describe a foreign message
@@ -128,7 +126,7 @@ def redrive_attributes(letter: ConsumerDeadLetter, group: str) -> tuple[dict[str
     return attributes | {wire.CONSUMERGROUP: group}, failed_at.isoformat()
 
 
-def redrive_in_batches(
+def redrive_in_batches[SourceT](
     letters: Iterable[StoredLetter[SourceT]],
     ids: Collection[str],
     on_progress: Callable[[int], object],
@@ -163,7 +161,7 @@ def redrive_in_batches(
     return count
 
 
-def discard_in_batches(
+def discard_in_batches[SourceT](
     letters: Iterable[StoredLetter[SourceT]],
     ids: Collection[str],
     on_progress: Callable[[int], object],
@@ -181,7 +179,7 @@ def discard_in_batches(
 
 
 @attrs.frozen
-class _BufferedLetter(Generic[SourceT]):
+class _BufferedLetter[SourceT]:
     """The offset of a dead letter in a temporary file, and its event's position and time."""
 
     offset: int
@@ -190,7 +188,7 @@ class _BufferedLetter(Generic[SourceT]):
     time: dt.datetime | None
 
 
-def _in_event_order(
+def _in_event_order[SourceT](
     letters: Iterable[StoredLetter[SourceT]], file: IO[bytes]
 ) -> Iterator[StoredLetter[SourceT]]:
     """Sort each aggregate's letters, because one that failed again follows its successors."""
@@ -219,7 +217,9 @@ def _position(letter: ConsumerDeadLetter) -> tuple[int, ...]:
     return (epoch, version, index) if version else ()
 
 
-def _by_position(letters: list[_BufferedLetter[SourceT]]) -> list[_BufferedLetter[SourceT]]:
+def _by_position[SourceT](
+    letters: list[_BufferedLetter[SourceT]],
+) -> list[_BufferedLetter[SourceT]]:
     """Sort them if their times agree: a recreated aggregate may restart without a new epoch."""
     ordered = sorted(letters, key=lambda letter: letter.position)
     times = [letter.time for letter in ordered if letter.time and letter.position]
@@ -227,7 +227,7 @@ def _by_position(letters: list[_BufferedLetter[SourceT]]) -> list[_BufferedLette
     return ordered if agree else letters
 
 
-def _batches(
+def _batches[SourceT](
     letters: Iterable[StoredLetter[SourceT]], *, key: Callable[[ConsumerDeadLetter], str]
 ) -> Iterator[list[StoredLetter[SourceT]]]:
     """Yield consecutive letters in batches of limited size, in which no key repeats."""

@@ -26,7 +26,7 @@ class DelayLimitation:
     setting: str | None = None
 
     @classmethod
-    def unset(cls, key: str) -> "DelayLimitation":
+    def unset(cls, key: str) -> DelayLimitation:
         """Return the limitation of an event manager whose delay setting is zero."""
         return cls(f"runs immediately, because {key} is not set or is 0", f"set {key}", key)
 

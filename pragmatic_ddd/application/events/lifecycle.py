@@ -27,7 +27,7 @@ class Lifecycle:
     _stage: _Stage = attrs.field(default=_Stage.NEW, init=False)
     _process_id: int = attrs.field(default=0, init=False)
     # Reentrant, because a signal handler may call shut_down() during start().
-    _lock: "threading.RLock" = attrs.field(factory=threading.RLock, init=False, repr=False)
+    _lock: threading.RLock = attrs.field(factory=threading.RLock, init=False, repr=False)
 
     def start(self) -> bool:
         """Mark the event manager as started. Return ``False`` if it already was.

@@ -3,13 +3,11 @@
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from types import TracebackType
-from typing import Self, TypeVar
+from typing import Self
 
 from pragmatic_ddd.application.events.subscribers import SubscriberRegistry
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.ports.subscribers import Delivery, Subscriber
-
-EventT = TypeVar("EventT", bound=DomainEvent)
 
 
 class EventManagerBase(ABC):
@@ -27,7 +25,7 @@ class EventManagerBase(ABC):
     def shutdown(self) -> None:
         """Stop the event manager; see ``ILifecycle``."""
 
-    def register_subscriber(
+    def register_subscriber[EventT: DomainEvent](
         self,
         code: str,
         event_type: type[EventT],

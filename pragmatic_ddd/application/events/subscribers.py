@@ -2,7 +2,6 @@
 
 import graphlib
 from collections.abc import Callable, Iterable, Sequence
-from typing import TypeVar
 
 import attrs
 
@@ -11,8 +10,6 @@ from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports.serialization import IEventSerializer, IEventTypeCatalogue
 from pragmatic_ddd.ports.subscribers import Delivery, Subscriber
-
-EventT = TypeVar("EventT", bound=DomainEvent)
 
 
 @attrs.define
@@ -97,7 +94,7 @@ class SubscriberRegistry:
     _orders: dict[str, SubscriberOrderManager] = attrs.field(factory=dict, init=False)
     _is_closed: bool = attrs.field(default=False, init=False)
 
-    def register_subscriber(
+    def register_subscriber[EventT: DomainEvent](
         self,
         code: str,
         event_type: type[EventT],

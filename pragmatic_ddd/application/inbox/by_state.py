@@ -8,7 +8,7 @@ applied.
 
 from abc import abstractmethod
 from collections.abc import Callable, Collection, Hashable, Mapping
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 import attrs
 
@@ -34,10 +34,6 @@ from pragmatic_ddd.errors import (
 )
 from pragmatic_ddd.ports.unit_of_work import IUnitOfWork
 
-EventT = TypeVar("EventT", bound=DomainEvent)
-AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
-StateT = TypeVar("StateT", bound=Hashable)
-
 _logger = get_logger(__name__)
 
 
@@ -54,7 +50,7 @@ def _event_aggregate_id(event: DomainEvent) -> object:
 
 
 @attrs.frozen(kw_only=True)
-class StateSubscriber(Generic[EventT, AggregateT]):
+class StateSubscriber[EventT: DomainEvent, AggregateT: AggregateRoot]:
     """Applies an event unless the aggregate already reflects it. Created by ``once_by_state``.
 
     Attributes:
@@ -122,7 +118,7 @@ class StateSubscriber(Generic[EventT, AggregateT]):
             raise InboxUnavailableError(f"cannot load {name}: {error}") from error
 
 
-def once_by_state(
+def once_by_state[AggregateT: AggregateRoot, EventT: DomainEvent](
     units_of_work: Callable[[], IUnitOfWork],
     aggregate_type: type[AggregateT],
     *,
@@ -185,7 +181,7 @@ def once_by_state(
 
 
 @attrs.frozen(eq=False)
-class StateMachine(Generic[StateT]):
+class StateMachine[StateT: Hashable]:
     """An acyclic state machine, for deciding from a state whether an event was applied.
 
     Cycles are rejected because the current state would not show which states came before it.

@@ -9,7 +9,6 @@ A first delivery costs two extra cache calls, so the cache helps only if duplica
 import datetime as dt
 import time
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 import attrs
 
@@ -18,13 +17,11 @@ from pragmatic_ddd.application.inputs.arguments import implements, of_type
 from pragmatic_ddd.errors import InfrastructureError
 from pragmatic_ddd.ports.inbox import Arrival, EventGap, Handling, IInbox, IInboxCache
 
-WorkT = TypeVar("WorkT")
-
 _logger = get_logger(__name__)
 
 
 @attrs.define(kw_only=True, eq=False)
-class CachedInbox(Generic[WorkT]):
+class CachedInbox[WorkT]:
     """Checks a cache before an inbox. Cache failures are logged, not raised.
 
     ``Application.service`` replaces it, because durable subscribers drop duplicates

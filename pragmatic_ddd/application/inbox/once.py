@@ -8,7 +8,6 @@ The handler receives the event and the transaction that marks the event as handl
 """
 
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 import attrs
 
@@ -24,9 +23,6 @@ from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.errors import EventGapError
 from pragmatic_ddd.ports.inbox import Arrival, EventGap, Handling, IGapPolicy, IInbox
 
-EventT = TypeVar("EventT", bound=DomainEvent)
-WorkT = TypeVar("WorkT")
-
 _logger = get_logger(__name__)
 
 _WAIT = Wait()
@@ -35,7 +31,7 @@ _recent_events = RecentEvents()
 
 
 @attrs.frozen(kw_only=True)
-class OnceSubscriber(Generic[EventT, WorkT]):
+class OnceSubscriber[EventT: DomainEvent, WorkT]:
     """Calls a handler once per event. Created by ``once`` and called by an event manager.
 
     Attributes:
@@ -108,7 +104,7 @@ class OnceSubscriber(Generic[EventT, WorkT]):
             raise _gap_error(result)
 
 
-def once(
+def once[WorkT, EventT: DomainEvent](
     inbox: IInbox[WorkT],
     subscriber: str,
     handler: Callable[[EventT, WorkT], object],

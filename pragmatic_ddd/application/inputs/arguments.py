@@ -10,13 +10,12 @@ import functools
 import re
 import reprlib
 from collections.abc import Callable, Collection, Iterable
-from typing import Any, TypeGuard, TypeVar, cast
+from typing import Any, TypeGuard, cast
 
 import attrs
 
 from pragmatic_ddd.domain.callables import check_synchronous, is_async
 
-T = TypeVar("T")
 # Any: a field's type must not be inferred from its validator.
 Validator = Callable[[Any, "attrs.Attribute[Any]", Any], None]
 
@@ -138,7 +137,7 @@ def check_port(name: str, value: object, port: abc.ABCMeta) -> None:
         )
 
 
-def offers(value: object, protocol: Callable[..., T]) -> TypeGuard[T]:
+def offers[T](value: object, protocol: Callable[..., T]) -> TypeGuard[T]:
     """Return whether a value has the members of an optional protocol, and none is ``None``.
 
     From Python 3.12 on, ``isinstance`` would miss the members that a proxy forwards with

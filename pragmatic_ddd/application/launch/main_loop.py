@@ -2,17 +2,17 @@
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from pragmatic_ddd.application.background.loop_factory import new_event_loop
 from pragmatic_ddd.application.events.handler_errors import is_from_signal
 
-T = TypeVar("T")
-
 _CLOSE_SECONDS = 2.0
 
 
-def run_main(coroutine: Coroutine[Any, Any, T], may_hang: Callable[[], bool] = lambda: False) -> T:
+def run_main[T](
+    coroutine: Coroutine[Any, Any, T], may_hang: Callable[[], bool] = lambda: False
+) -> T:
     """Like ``asyncio.run``, but ``sys.exit()`` in another task fails only that task.
 
     Closing the loop waits for its cancelled tasks and its executor's threads. If ``may_hang``

@@ -3,7 +3,7 @@
 The keys have a prefix, because ``logging`` raises if a host's record factory has set the same one.
 """
 
-from typing import Any, TypeAlias
+from typing import Any
 
 from pragmatic_ddd._plain_text import escape_controls, shortened
 from pragmatic_ddd.ports.consumer import InboundMessage
@@ -11,7 +11,7 @@ from pragmatic_ddd.ports.deliveries import ClaimedDelivery
 from pragmatic_ddd.ports.message_headers import CORRELATION_ID, is_valid_header
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 
-Fields: TypeAlias = dict[str, object]
+type Fields = dict[str, object]
 
 
 def log_fields(

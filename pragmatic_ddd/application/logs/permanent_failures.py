@@ -5,18 +5,15 @@ itself, so the other kind is logged as an error.
 """
 
 import logging
-from typing import TypeVar
 
 from pragmatic_ddd.application.background.periodic import Reminder
 from pragmatic_ddd.errors import OutboxSchemaError, PragmaticError
-
-ErrorT = TypeVar("ErrorT", bound=BaseException)
 
 # Not ``retryable``, which decides what callers do: an error that wraps this one may be retryable.
 _MARK = "_pragmatic_ddd_is_permanent"
 
 
-def mark_permanent(error: ErrorT) -> ErrorT:
+def mark_permanent[ErrorT: BaseException](error: ErrorT) -> ErrorT:
     """Note that waiting does not fix this error, and return it."""
     vars(error)[_MARK] = True
     return error

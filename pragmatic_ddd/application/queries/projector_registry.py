@@ -10,16 +10,13 @@ The registry is for generic code. If you know which projector you need, call it 
 """
 
 from collections.abc import Callable, Iterable
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import attrs
 
 from pragmatic_ddd.application.inputs.arguments import check_type, safe_repr
 from pragmatic_ddd.domain.callables import warn_if_async
 from pragmatic_ddd.errors import ConfigurationError
-
-SourceT = TypeVar("SourceT")
-ViewT = TypeVar("ViewT")
 
 
 @attrs.define(eq=False)
@@ -34,7 +31,7 @@ class ProjectorRegistry:
         factory=dict, init=False
     )
 
-    def register(
+    def register[SourceT, ViewT](
         self,
         source_type: type[SourceT],
         view_type: type[ViewT],
@@ -56,7 +53,7 @@ class ProjectorRegistry:
             raise ConfigurationError([f"a projector is already registered for {_describe(*key)}"])
         self._projectors[key] = projector
 
-    def project(self, source: object, view_type: type[ViewT]) -> ViewT:
+    def project[ViewT](self, source: object, view_type: type[ViewT]) -> ViewT:
         """Return a view of a source, using the projector of its most specific class.
 
         Raises:
@@ -70,7 +67,7 @@ class ProjectorRegistry:
             [f"no projector is registered for {_describe(type(source), view_type)}"]
         )
 
-    def project_all(self, sources: Iterable[object], view_type: type[ViewT]) -> list[ViewT]:
+    def project_all[ViewT](self, sources: Iterable[object], view_type: type[ViewT]) -> list[ViewT]:
         """Return a view of each source, in the same order.
 
         Raises:

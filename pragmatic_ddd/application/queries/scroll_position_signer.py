@@ -112,7 +112,7 @@ def _payload(text: str) -> bytes | None:
         return None
     try:
         return base64.b64decode(encoded + "=" * (-len(encoded) % 4), altchars="-_", validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         return None
 
 

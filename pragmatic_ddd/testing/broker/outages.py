@@ -218,7 +218,7 @@ class BrokerOutageContract(BrokerBinding):
         while True:
             try:
                 manager.publish_stored(message)
-            except (BrokerUnavailableError, EventUnconfirmedError):
+            except BrokerUnavailableError, EventUnconfirmedError:
                 assert time.monotonic() < deadline, "the message was not confirmed in time"
                 time.sleep(_POLL_SECONDS)
             else:

@@ -143,7 +143,7 @@ class Part:
             print(output[:2000], file=log)
         try:
             return json.loads(output if output.startswith("{") else output.splitlines()[-1])
-        except (ValueError, IndexError):
+        except ValueError, IndexError:
             return None
 
     def _check(self, claim, holds):

@@ -386,7 +386,7 @@ def test_async_code_is_reported_only_if_it_forgets_to_commit(app, reported, kind
             except UnitOfWorkError as error:
                 names.update(names_in(str(error)))
                 assert names >= {JOB}
-            except (KeyError, asyncio.CancelledError):
+            except KeyError, asyncio.CancelledError:
                 assert ending is not None
             await asyncio.sleep(0)  # the loop holds the error and its frames until its next step
             if names := names | reported():

@@ -73,7 +73,7 @@ def publish_until_confirmed(manager: RedisStreamsEventManager, total: int) -> No
     while True:
         try:
             manager.publish_stored(message)
-        except (BrokerUnavailableError, EventUnconfirmedError):
+        except BrokerUnavailableError, EventUnconfirmedError:
             assert time.monotonic() < deadline
             time.sleep(0.05)
         else:

@@ -3,12 +3,12 @@
 import json
 import secrets
 import sys
+from compression import zstd
 from typing import ClassVar
 
 import lz4.frame
 import pytest
 import sqlalchemy as sa
-import zstandard
 
 from pragmatic_ddd import DomainEvent
 from pragmatic_ddd.application.events.dead_letters import is_foreign
@@ -24,6 +24,7 @@ from tests.support.waiting import wait_for
 _PATIENCE_SECONDS = 90
 _LZ4_FLAGS = 0x101
 _ZSTANDARD_FLAGS = 0x201
+_ZSTANDARD_MAGIC = b"\x28\xb5\x2f\xfd"
 _EXTRA = ".[rocketmq-compression]"
 
 
@@ -145,13 +146,13 @@ class CompressedMessageTests:
         assert app.dead_letters.redrive([letter.id for letter in letters]) == 5
 
         invalid_bodies = {
-            "exceeds": zstandard.compress(bytes(MAX_BODY_BYTES + 1)),
-            "corrupt": zstandard.FRAME_HEADER + b"\xff" * 20,
+            "exceeds": zstd.compress(bytes(MAX_BODY_BYTES + 1)),
+            "corrupt": _ZSTANDARD_MAGIC + b"\xff" * 20,
         }
         for cause, body in invalid_bodies.items():
             _send_every_kind(topic, cause, lambda _, body=body: body, _ZSTANDARD_FLAGS)
         expected += _send_every_kind(topic, "lz4", lz4.frame.compress, _LZ4_FLAGS)
-        expected += _send_every_kind(topic, "zstandard", zstandard.compress, _ZSTANDARD_FLAGS)
+        expected += _send_every_kind(topic, "zstandard", zstd.compress, _ZSTANDARD_FLAGS)
         wait_for(lambda: set(handled) == set(expected), _PATIENCE_SECONDS, "the valid events")
 
         letters = _dead_letters(app, 10)

@@ -8,10 +8,10 @@ import struct
 import sys
 import tracemalloc
 import zlib
+from compression import zstd
 
 import lz4.frame
 import pytest
-import zstandard
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -29,8 +29,10 @@ COMPRESSORS = {
     "gzip": functools.partial(gzip.compress, compresslevel=1, mtime=0),
     "lz4": functools.partial(lz4.frame.compress, store_size=False),
     "lz4-with-size": lz4.frame.compress,
-    "zstandard": zstandard.ZstdCompressor(write_content_size=False).compress,
-    "zstandard-with-size": zstandard.compress,
+    "zstandard": functools.partial(
+        zstd.compress, options={zstd.CompressionParameter.content_size_flag: False}
+    ),
+    "zstandard-with-size": zstd.compress,
 }
 COMPRESSED = 0x01
 
@@ -185,12 +187,10 @@ def test_decompression_stops_at_the_limit(compress):
     assert body_error_of(compress(bytes(MAX_BODY_BYTES))) == ""
 
 
-@pytest.mark.parametrize("package", ["lz4", "zstandard"])
-def test_a_missing_package_is_named_with_its_extra(package, monkeypatch):
-    body = COMPRESSORS[package](b"{}")
-    monkeypatch.setitem(sys.modules, package, None)
+def test_a_missing_package_is_named_with_its_extra(monkeypatch):
+    body = COMPRESSORS["lz4"](b"{}")
+    monkeypatch.setitem(sys.modules, "lz4", None)
 
     assert body_error_of(body).endswith(
-        f"the {package} package: in the clone of pragmatic-ddd, run "
-        'pip install ".[rocketmq-compression]"'
+        'the lz4 package: in the clone of pragmatic-ddd, run pip install ".[rocketmq-compression]"'
     )

@@ -48,7 +48,7 @@ def _sent_in_the_end(producer: Producer, topic: str) -> SendReceipt:
     while True:
         try:
             return producer.send(a_message(topic=topic))
-        except (NotConfirmedError, NotAvailableError, UndeliverableError):
+        except NotConfirmedError, NotAvailableError, UndeliverableError:
             assert time.monotonic() < deadline
             time.sleep(0.05)
 

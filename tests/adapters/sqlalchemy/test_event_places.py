@@ -310,7 +310,7 @@ def _repeated(work: Any) -> None:  # noqa: ANN401  # a function
     for _ in range(200):
         try:
             work()
-        except (sa.orm.exc.StaleDataError, sa.exc.OperationalError, OutboxStoreError):
+        except sa.orm.exc.StaleDataError, sa.exc.OperationalError, OutboxStoreError:
             continue
         return
     pytest.fail("it never got through")

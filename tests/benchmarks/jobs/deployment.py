@@ -65,7 +65,7 @@ class Child:
             raise BenchError(f"{self._name} did not reply within {_TIMEOUT_SECONDS} s")
         try:
             return self._connection.recv()
-        except (EOFError, ConnectionResetError):
+        except EOFError, ConnectionResetError:
             raise BenchError(f"{self._name} has ended; see its output above") from None
 
     def check_running(self) -> None:

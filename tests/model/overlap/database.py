@@ -120,7 +120,9 @@ class Database:
             return bool(value) if column in ("id", "claim_token") else value
 
         return tuple(
-            (name, *map(essence, row._fields, row)) for name in sorted(rows) for row in rows[name]
+            (name, *map(essence, row._fields, row, strict=True))
+            for name in sorted(rows)
+            for row in rows[name]
         )
 
 

@@ -5,7 +5,6 @@ from typing import Any, Protocol
 
 import sqlalchemy as sa
 
-from pragmatic_ddd_sqlalchemy.backends.interfaces.syntax import SelectT
 from pragmatic_ddd_sqlalchemy.primitives.outbox_indexes import BLOCKING, UNSENT
 
 
@@ -25,7 +24,7 @@ class IOperationsSql(Protocol):
     blocking_rows: str = f"WHERE {BLOCKING}"
     unsent_rows: str = f"WHERE {UNSENT}"
 
-    def by_outbox_index(
+    def by_outbox_index[SelectT: sa.Select[*tuple[Any, ...]]](
         self, query: SelectT, table: sa.Table, suffix: str, dialect: sa.Dialect
     ) -> SelectT:
         """Make a query read by the outbox's index with this suffix, which has all its rows."""

@@ -11,7 +11,7 @@ Rows are claimed by due time. The statements that make a row due at once set tha
 import functools
 from abc import abstractmethod
 from collections.abc import Mapping, Sequence
-from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 import attrs
 import sqlalchemy as sa
@@ -21,8 +21,6 @@ from pragmatic_ddd.ports.outbox_message import Reservation
 from pragmatic_ddd_sqlalchemy.primitives.outbox_indexes import index_name
 from pragmatic_ddd_sqlalchemy.primitives.sql import Sql, render
 from pragmatic_ddd_sqlalchemy.rows import CLAIMED_COLUMNS, ENTRY_COLUMNS, Row, as_json
-
-T = TypeVar("T")
 
 
 class LockedRow(NamedTuple):
@@ -120,7 +118,7 @@ def aggregates_json(locked: Locked) -> str:
 
 
 @attrs.frozen(kw_only=True)
-class Statements(Generic[T]):
+class Statements[T]:
     """The statements that are used in the same way on every database.
 
     Attributes:

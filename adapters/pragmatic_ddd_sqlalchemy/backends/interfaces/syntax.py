@@ -6,11 +6,9 @@ In a statement, ``{table}`` is the table and ``t`` its alias. A batch of rows is
 
 import datetime as dt
 from abc import abstractmethod
-from typing import Any, Protocol, TypeVar
+from typing import Protocol
 
 import sqlalchemy as sa
-
-SelectT = TypeVar("SelectT", bound="sa.Select[*tuple[Any, ...]]")
 
 
 class ISyntax(Protocol):

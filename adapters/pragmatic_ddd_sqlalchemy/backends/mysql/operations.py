@@ -1,9 +1,10 @@
 """The parts of an operator's queries on MySQL and MariaDB."""
 
+from typing import Any
+
 import sqlalchemy as sa
 
 from pragmatic_ddd_sqlalchemy.backends.interfaces.operations import IOperationsSql
-from pragmatic_ddd_sqlalchemy.backends.interfaces.syntax import SelectT
 from pragmatic_ddd_sqlalchemy.primitives.outbox_indexes import GENERATED, index_name
 
 
@@ -17,7 +18,7 @@ class MySqlOperationsSql(IOperationsSql):
     blocking_rows = "FORCE INDEX ({hindered}) WHERE hindered = 1"
     unsent_rows = "FORCE INDEX ({unsent}) WHERE unsent = 1"
 
-    def by_outbox_index(
+    def by_outbox_index[SelectT: sa.Select[*tuple[Any, ...]]](
         self, query: SelectT, table: sa.Table, suffix: str, dialect: sa.Dialect
     ) -> SelectT:
         # For ORDER BY id, the optimizer would scan the primary key, including the SENT rows.

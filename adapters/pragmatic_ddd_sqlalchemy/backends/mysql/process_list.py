@@ -22,7 +22,7 @@ _is_reading_sessions = ContextVar("is_reading_sessions", default=False)
 
 def query_sessions(
     connection: sa.Connection, query: sa.TextClause, parameters: Mapping[str, object] | None = None
-) -> "sa.CursorResult[*tuple[Any, ...]]":
+) -> sa.CursorResult[*tuple[Any, ...]]:
     """Execute a query that may read ``information_schema.processlist``."""
     try:
         return _execute_quietly(connection, query, parameters)
@@ -36,7 +36,7 @@ def query_sessions(
 
 def _execute_quietly(
     connection: sa.Connection, query: sa.TextClause, parameters: Mapping[str, object] | None
-) -> "sa.CursorResult[*tuple[Any, ...]]":
+) -> sa.CursorResult[*tuple[Any, ...]]:
     """Execute a query, and keep the server's warnings about it out of the log.
 
     asyncmy logs every warning, and MySQL 8.0.35 has deprecated the table. The server cannot omit

@@ -6,7 +6,7 @@ import selectors
 import socket
 import threading
 from collections.abc import Callable, Collection, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 import sqlalchemy as sa
 from sqlalchemy.util import concurrency
@@ -14,7 +14,7 @@ from sqlalchemy.util import concurrency
 from pragmatic_ddd_sqlalchemy.backends.interfaces.notifications import INotifications, IReceiver
 from pragmatic_ddd_sqlalchemy.primitives.sql import Sql, schema_of
 
-_DriverConnection: TypeAlias = Any  # the drivers are optional
+type _DriverConnection = Any  # the drivers are optional
 
 # The table's OID fits into a channel name, and is the same however a process spells the table.
 _CHANNEL = """'outbox_' || CAST(CAST(

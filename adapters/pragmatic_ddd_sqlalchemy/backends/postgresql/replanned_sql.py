@@ -9,11 +9,11 @@ transaction nor session state, which a pooler would pass to other clients.
 import re
 import secrets
 from collections.abc import Mapping
-from typing import Generic, NamedTuple, cast
+from typing import NamedTuple, cast
 
 import sqlalchemy as sa
 
-from pragmatic_ddd_sqlalchemy.primitives.sql import RowT, Sql, as_dicts
+from pragmatic_ddd_sqlalchemy.primitives.sql import Sql, as_dicts
 
 # `sizes` has one digit for each table's size in KiB. Above the last bound, plans no longer change.
 _STATEMENT = """
@@ -35,7 +35,7 @@ class _Plan(NamedTuple):
     sql: Sql
 
 
-class ReplannedSql(Generic[RowT]):
+class ReplannedSql[RowT: Mapping[str, object]]:
     """A statement with writing CTEs. Thread-safe.
 
     Args:

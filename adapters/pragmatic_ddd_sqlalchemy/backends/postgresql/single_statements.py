@@ -349,7 +349,7 @@ def _claimed_queues(rows: Sequence[_PollRow], claim_token: str) -> list[ClaimedQ
         for row in queued:
             try:
                 deliveries.append(claimed_delivery(row))
-            except (TypeError, ValueError):
+            except TypeError, ValueError:
                 break
         queues.append(
             ClaimedQueue(

@@ -191,7 +191,7 @@ class _Search:
             )
             return common & sa.or_(*forms)
 
-        def load(query: "sa.Select[Any]") -> list[ChainEvent]:
+        def load(query: sa.Select[Any]) -> list[ChainEvent]:
             events = self._load(self.connection.scalars(query.limit(chain.max_events + 1)).all())
             # SQLite's LIKE ignores case.
             return [
@@ -210,7 +210,7 @@ class _Search:
 
     def _unfinished(
         self, known: Iterable[ChainEvent]
-    ) -> Iterator[tuple[str, sa.Table, "sa.Select[Any]"]]:
+    ) -> Iterator[tuple[str, sa.Table, sa.Select[Any]]]:
         """Yield the queries for the other rows that have headers."""
         if self.durable is None:
             return

@@ -167,7 +167,7 @@ class JobRowReader:
         stages = [connection.scalars(query).all() for query in queries]
         return list(dict.fromkeys(message_id for ids in reversed(stages) for message_id in ids))
 
-    def _unconfirmed(self, where: MessageFilter, connection: sa.Connection) -> "sa.Select[Any]":
+    def _unconfirmed(self, where: MessageFilter, connection: sa.Connection) -> sa.Select[Any]:
         """Return a query for the jobs that wait for the confirmation of change data capture."""
         outbox = self._outbox.c
         unconfirmed = attrs.evolve(where, only_unconfirmed=True)

@@ -48,7 +48,7 @@ def document_of(
         return None
     try:
         document = json.loads(payload, parse_constant=str)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     if not isinstance(document, dict):
         return None
@@ -76,7 +76,7 @@ class FieldFilter:
     values: Mapping[str, str]
 
     @classmethod
-    def of(cls, fields: Mapping[str, object]) -> "FieldFilter":
+    def of(cls, fields: Mapping[str, object]) -> FieldFilter:
         """Check the fields of a search, or raise ``TypeError`` or ``ValueError``."""
         check_type("fields", fields, Mapping)
         if not 1 <= len(fields) <= _MAX_CONDITIONS:

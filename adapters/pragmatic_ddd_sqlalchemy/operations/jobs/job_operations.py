@@ -3,7 +3,6 @@
 import datetime as dt
 import functools
 from collections.abc import Callable, Iterable, Mapping
-from typing import TypeVar
 
 import sqlalchemy as sa
 
@@ -45,7 +44,6 @@ from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
 
 _logger = get_logger(__name__)
 
-T = TypeVar("T")
 
 _EVERYTHING = MessageFilter()
 _LATER_JOBS = 50  # the newest of a key, in each table
@@ -333,7 +331,7 @@ class JobOperations:
                     f"replace the later job {later.message_id} with its key: run that one again"
                 )
 
-    def _read(self, work: Callable[[OutcomeReader, sa.Connection], T]) -> T:
+    def _read[T](self, work: Callable[[OutcomeReader, sa.Connection], T]) -> T:
         tables = self._subscribers.tables
         outbox = self._subscribers.store.table
 

@@ -127,7 +127,7 @@ class FieldSearch:
 
     def _candidates(
         self, source: Source, position: _Position, last_key: _Position
-    ) -> "list[sa.Row[*tuple[Any, ...]]]":
+    ) -> list[sa.Row[*tuple[Any, ...]]]:
         columns = source.table.c
         filters = FilterSql(source.table, self.transactions.engine.dialect).conditions(self.where)
         query = _below(source, position, source.key, columns.message_id, columns.payload)
@@ -167,8 +167,6 @@ def parse_cursor(after: str) -> dict[str, _Position]:
     return positions
 
 
-def _below(
-    source: Source, position: _Position, *columns: sa.ColumnElement[Any]
-) -> "sa.Select[Any]":
+def _below(source: Source, position: _Position, *columns: sa.ColumnElement[Any]) -> sa.Select[Any]:
     query = source.select(*columns).order_by(source.key.desc())
     return query if position is None else query.where(source.key < position)

@@ -48,7 +48,7 @@ class Source:
 
     table: sa.Table
     key: sa.ColumnElement[Any]
-    select: Callable[..., "sa.Select[Any]"] = sa.select
+    select: Callable[..., sa.Select[Any]] = sa.select
     conditions: tuple[_Condition, ...] = ()
     is_received: bool = False
     row_cost: int = 1
@@ -110,7 +110,7 @@ class Sources:
             select = functools.partial(sql.select, rows)
             return Source(table=outbox, key=columns.id + 0, select=select, conditions=conditions)
 
-        def select_unconfirmed(*selected: sa.ColumnElement[Any]) -> "sa.Select[Any]":
+        def select_unconfirmed(*selected: sa.ColumnElement[Any]) -> sa.Select[Any]:
             query = sa.select(*selected).where(columns.sent_at == unconfirmed_at)
             operations = backend_of(self.dialect).operations
             return operations.by_outbox_index(query, outbox, "ended", self.dialect)

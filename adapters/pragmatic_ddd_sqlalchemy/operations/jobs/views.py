@@ -105,7 +105,7 @@ class JobView:
         """Whether it is done or cancelled for every subscriber."""
         return self.outcome in (Outcome.DONE, Outcome.CANCELLED)
 
-    def _of_subscriber(self, name: str) -> "JobView | None":
+    def _of_subscriber(self, name: str) -> JobView | None:
         """Return the view with only this subscriber's outcome, or ``None`` if it has none."""
         for state in self.subscribers:
             if state.subscriber == name:

@@ -138,12 +138,12 @@ class DeliveryMove:
         for page in self._pages(self._ids(keys, UNFINISHED)):
             self.connection.execute(lock.where(table.c.id.in_([row["id"] for row in page]))).all()
 
-    def _ids(self, keys: Iterable[SubscriberKey], statuses: Iterable[str]) -> "sa.Select[Any]":
+    def _ids(self, keys: Iterable[SubscriberKey], statuses: Iterable[str]) -> sa.Select[Any]:
         table = self.tables.deliveries
         has_status = table.c.status.in_([str(status) for status in statuses])
         return sa.select(table.c.id).where(has_status, belongs_to(table, keys))
 
-    def _pages(self, ids: "sa.Select[Any]") -> Iterator[list[_Delivery]]:
+    def _pages(self, ids: sa.Select[Any]) -> Iterator[list[_Delivery]]:
         """Yield the rows in order. The ids wait in a file: MySQL cannot write while it streams."""
         find = BatchSql(self.tables.deliveries).select(_Delivery, by="id")
         with tempfile.SpooledTemporaryFile(_MAX_BYTES_IN_MEMORY, "w+") as file:

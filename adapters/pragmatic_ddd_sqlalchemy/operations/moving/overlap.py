@@ -69,7 +69,7 @@ class Overlap:
         query = self._pairs(sa.func.count()).where(*where)
         return int(self._connection.execute(query).scalar_one())
 
-    def _pairs(self, *columns: sa.ColumnElement[Any]) -> "sa.Select[Any]":
+    def _pairs(self, *columns: sa.ColumnElement[Any]) -> sa.Select[Any]:
         return sa.select(*columns).where(
             belongs_to(self._tables.deliveries, [self._source]),
             self._new.message_id == self._old.message_id,

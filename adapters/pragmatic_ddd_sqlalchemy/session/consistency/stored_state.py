@@ -8,7 +8,7 @@ first flush, and on a second connection afterwards.
 import contextlib
 from collections.abc import Iterator
 from contextvars import ContextVar
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import sqlalchemy as sa
 from sqlalchemy.orm import Mapper, Session, attributes, selectinload, undefer
@@ -32,8 +32,6 @@ from pragmatic_ddd_sqlalchemy.session.structure.children import (
 from pragmatic_ddd_sqlalchemy.session.structure.hidden_rows import get_even_if_hidden
 from pragmatic_ddd_sqlalchemy.session.tracking.session import OutboxSession
 
-AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
-
 _default_session: ContextVar[Session | None] = ContextVar("default_session", default=None)
 
 
@@ -41,7 +39,7 @@ class StoredStates(dict[Identity, AggregateRoot]):
     """The results of ``stored_state`` in one transaction or joined command."""
 
 
-def stored_state(aggregate: AggregateT) -> AggregateT | None:
+def stored_state[AggregateT: AggregateRoot](aggregate: AggregateT) -> AggregateT | None:
     """Return a detached copy of an aggregate as it was before the current transaction.
 
     Pass this function as ``EntityRule(..., old_of=stored_state)``. A unit of work then reads the

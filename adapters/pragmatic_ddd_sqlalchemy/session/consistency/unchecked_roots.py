@@ -261,11 +261,13 @@ def _batches(identities: Iterable[Identity]) -> Iterator[tuple[AnyMapper, list[K
 def _has_key(mapper: AnyMapper, keys: list[Key]) -> sa.ColumnElement[bool]:
     """Bind each value with the type of its column, as the child's INSERT has done."""
     columns = mapper.primary_key
-    bound = [list(map(sa.literal, key, (column.type for column in columns))) for key in keys]
+    bound = [
+        list(map(sa.literal, key, (column.type for column in columns), strict=True)) for key in keys
+    ]
     if len(columns) == 1:
         return columns[0].in_([key[0] for key in bound])
     # MariaDB may scan, and so lock, the whole table for a list of tuples.
-    return sa.or_(*(sa.and_(*map(operator.eq, columns, key)) for key in bound))
+    return sa.or_(*(sa.and_(*map(operator.eq, columns, key, strict=True)) for key in bound))
 
 
 def _version_column(mapper: AnyMapper) -> sa.Column[Any]:

@@ -45,8 +45,8 @@ class _ComparisonGroup:
     def is_unchanged(self) -> bool:
         if self._values is None:
             self._values = [state.dict for state in self._owners]
-        pickled = fingerprint(list(map(dict.get, self._values, self._names)))
-        inputs = pickled, list(map(dict.get, self._snapshots, self._names))
+        pickled = fingerprint(list(map(dict.get, self._values, self._names, strict=True)))
+        inputs = pickled, list(map(dict.get, self._snapshots, self._names, strict=True))
         if inputs == self._verified:
             return True
         if pickled is None or any(state.modified for state in self.states):

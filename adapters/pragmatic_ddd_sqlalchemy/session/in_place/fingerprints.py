@@ -29,7 +29,7 @@ WEAK: tuple[type, ...] = (
 )
 
 # The classes and functions that fingerprints refer to.
-_by_id: "weakref.WeakValueDictionary[int, object]" = weakref.WeakValueDictionary()
+_by_id: weakref.WeakValueDictionary[int, object] = weakref.WeakValueDictionary()
 
 
 class Comparison(enum.Enum):

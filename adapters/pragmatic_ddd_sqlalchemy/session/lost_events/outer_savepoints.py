@@ -10,8 +10,8 @@ from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
 _Frames = list[list[Callable[[], None]]]
 
 # The callbacks of each open savepoint. The first list is for all that began before the first call.
-_frames: "WeakKeyDictionary[sa.RootTransaction, _Frames]" = WeakKeyDictionary()
-_followed: "WeakSet[sa.Connection]" = WeakSet()
+_frames: WeakKeyDictionary[sa.RootTransaction, _Frames] = WeakKeyDictionary()
+_followed: WeakSet[sa.Connection] = WeakSet()
 
 
 def on_savepoint_rollback(connection: sa.Connection, callback: Callable[[], None]) -> None:

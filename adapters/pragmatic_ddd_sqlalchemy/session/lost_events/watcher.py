@@ -9,7 +9,6 @@ state as its first argument. If ``find`` returns ``None``, the callback is skipp
 
 import functools
 from collections.abc import Callable, Iterable, Sequence
-from typing import TypeVar
 
 import sqlalchemy as sa
 from sqlalchemy.orm import InstanceState, Session, SessionTransaction
@@ -22,13 +21,12 @@ from pragmatic_ddd_sqlalchemy.instrumentation.methods import wrap_method
 # Key in the info of a session. With True, the program takes the events itself.
 HANDLES_EVENTS = "pragmatic_ddd.handles_events"
 
-StateT = TypeVar("StateT")
-_Find = Callable[[Session], StateT | None]
-_Callback = Callable[[StateT, Session], None]
-_Report = Callable[[Session, object, object], None]
+type _Find[StateT] = Callable[[Session], StateT | None]
+type _Callback[StateT] = Callable[[StateT, Session], None]
+type _Report = Callable[[Session, object, object], None]
 
 
-def on_begin(find: _Find[StateT], callback: _Callback[StateT]) -> None:
+def on_begin[StateT](find: _Find[StateT], callback: _Callback[StateT]) -> None:
     """Report that a transaction has begun. It has no connection yet."""
 
     def listener(session: Session, created: SessionTransaction) -> None:
@@ -38,7 +36,9 @@ def on_begin(find: _Find[StateT], callback: _Callback[StateT]) -> None:
     add_listener(Session, "after_transaction_create", listener)
 
 
-def on_connect(find: _Find[StateT], callback: Callable[[StateT, sa.Connection], None]) -> None:
+def on_connect[StateT](
+    find: _Find[StateT], callback: Callable[[StateT, sa.Connection], None]
+) -> None:
     """Report each connection that a transaction starts to use."""
 
     def listener(session: Session, begun: SessionTransaction, connection: sa.Connection) -> None:
@@ -48,7 +48,7 @@ def on_connect(find: _Find[StateT], callback: Callable[[StateT, sa.Connection], 
     add_listener(Session, "after_begin", listener)
 
 
-def on_flush(find: _Find[StateT], callback: Callable[[StateT], None]) -> None:
+def on_flush[StateT](find: _Find[StateT], callback: Callable[[StateT], None]) -> None:
     """Report that a flush has written its rows."""
 
     def listener(session: Session, _context: object) -> None:
@@ -58,17 +58,19 @@ def on_flush(find: _Find[StateT], callback: Callable[[StateT], None]) -> None:
     add_listener(Session, "after_flush", listener)
 
 
-def before_commit(find: _Find[StateT], callback: _Callback[StateT]) -> None:
+def before_commit[StateT](find: _Find[StateT], callback: _Callback[StateT]) -> None:
     """Report that a commit is about to flush."""
     add_listener(Session, "before_commit", _outside_savepoints(find, callback))
 
 
-def on_commit(find: _Find[StateT], callback: _Callback[StateT], *, first: bool = False) -> None:
+def on_commit[StateT](
+    find: _Find[StateT], callback: _Callback[StateT], *, first: bool = False
+) -> None:
     """Report a successful commit; with ``first``, before an existing listener can fail."""
     add_listener(Session, "after_commit", _outside_savepoints(find, callback), insert=first)
 
 
-def on_rollback(find: _Find[StateT], callback: _Callback[StateT]) -> None:
+def on_rollback[StateT](find: _Find[StateT], callback: _Callback[StateT]) -> None:
     """Report the rollback of a transaction or a savepoint, except by closing the session."""
 
     def listener(session: Session) -> None:
@@ -78,7 +80,7 @@ def on_rollback(find: _Find[StateT], callback: _Callback[StateT]) -> None:
     add_listener(Session, "after_rollback", listener)
 
 
-def on_end(
+def on_end[StateT](
     find: _Find[StateT],
     callback: _Callback[StateT],
     *,
@@ -120,7 +122,7 @@ def on_save(callback: Callable[[Session, AggregateRoot, object], None]) -> None:
     wrap_method(Session, "bulk_save_objects", functools.partial(_bulk_save, report))
 
 
-def _outside_savepoints(
+def _outside_savepoints[StateT](
     find: _Find[StateT], callback: _Callback[StateT]
 ) -> Callable[[Session], None]:
     def listener(session: Session) -> None:

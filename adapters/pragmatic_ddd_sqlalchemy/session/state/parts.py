@@ -9,7 +9,7 @@ A module defines a class for its state, and looks it up in the holder with the r
 The first look-up creates the state. Only code that may import the class can reach it.
 """
 
-from typing import TYPE_CHECKING, Any, Protocol, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, Self
 
 
 class IFramePart(Protocol):
@@ -17,10 +17,6 @@ class IFramePart(Protocol):
 
     def absorb(self, released: Self) -> None:
         """Merge the state of a released savepoint into this one."""
-
-
-PartT = TypeVar("PartT")
-FramePartT = TypeVar("FramePartT", bound=IFramePart)
 
 
 class _ByClass(dict[type, Any]):  # Any: each value is an instance of its key
@@ -38,7 +34,7 @@ class Parts(_ByClass):
 
     if TYPE_CHECKING:  # a real override would add a call to every look-up
 
-        def __getitem__(self, kind: type[PartT]) -> PartT: ...
+        def __getitem__[PartT](self, kind: type[PartT]) -> PartT: ...
 
 
 class FrameParts(_ByClass):
@@ -48,4 +44,4 @@ class FrameParts(_ByClass):
 
     if TYPE_CHECKING:
 
-        def __getitem__(self, kind: type[FramePartT]) -> FramePartT: ...
+        def __getitem__[FramePartT: IFramePart](self, kind: type[FramePartT]) -> FramePartT: ...

@@ -10,7 +10,7 @@ the repository must flush and copy the id to it, for ``collect_event_later``.
 """
 
 from collections.abc import Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 import attrs
 
@@ -30,8 +30,6 @@ from pragmatic_ddd.domain.typed_ids import id_spellings, id_text
 from pragmatic_ddd.errors import ConcurrencyError, ForeignEventError, UnitOfWorkError
 from pragmatic_ddd.ports import IRepository
 
-AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
-
 
 @attrs.define(eq=False)
 class UnmappedAggregate:
@@ -49,7 +47,7 @@ class UnmappedAggregate:
 
     aggregate: AggregateRoot
     checkpoint: Checkpoint
-    outer: "UnmappedAggregate | None" = None
+    outer: UnmappedAggregate | None = None
     repository: IRepository[Any] | None = None  # Any: the class of the aggregate
     is_removed: bool = False
     saved_count: int = 0
@@ -136,7 +134,9 @@ class UnmappedAggregates:
         """Return the entry of an instance, if it is tracked."""
         return self._entries.get(id(aggregate))
 
-    def find(self, aggregate_type: type[AggregateT], aggregate_id: object) -> AggregateT | None:
+    def find[AggregateT: AggregateRoot](
+        self, aggregate_type: type[AggregateT], aggregate_id: object
+    ) -> AggregateT | None:
         """Return the instance with this id that was added last, unless it was removed."""
         wanted = id_text(aggregate_id)
         for entry in reversed(self._entries.values()):

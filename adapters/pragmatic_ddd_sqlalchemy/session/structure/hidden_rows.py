@@ -5,16 +5,14 @@ aggregate still needs its version and its invariants when one of its children ch
 """
 
 from collections.abc import Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import sqlalchemy as sa
 from sqlalchemy.orm import Session, class_mapper
 from sqlalchemy.orm.interfaces import ORMOption
 
-T = TypeVar("T")
 
-
-def get_even_if_hidden(
+def get_even_if_hidden[T](
     session: Session,
     cls: type[T],
     key: Sequence[Any],

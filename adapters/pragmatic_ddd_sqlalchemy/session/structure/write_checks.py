@@ -9,7 +9,7 @@ from pragmatic_ddd_sqlalchemy.session.structure.entity_sets import check_new_mem
 from pragmatic_ddd_sqlalchemy.session.structure.lossy_columns import check_written_columns
 from pragmatic_ddd_sqlalchemy.session.structure.unmapped_fields import check_written_attributes
 
-_checked: "WeakSet[Mapper[Any]]" = WeakSet()
+_checked: WeakSet[Mapper[Any]] = WeakSet()
 
 
 def reject_lossy_writes(mapper: Mapper[Any]) -> None:

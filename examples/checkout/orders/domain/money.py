@@ -23,7 +23,7 @@ class CurrencyMismatchError(DomainError):
         return f"cannot add {self.other_currency} to {self.currency}"
 
 
-def _whole_cents(_: object, attribute: "attrs.Attribute[Decimal]", value: Decimal) -> None:
+def _whole_cents(_: object, attribute: attrs.Attribute[Decimal], value: Decimal) -> None:
     if not value.is_finite() or value != value.quantize(_CENT):
         raise ValueError(f"{attribute.name} must be a whole number of cents, got {value}")
 

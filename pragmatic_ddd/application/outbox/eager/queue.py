@@ -40,7 +40,7 @@ class EagerQueue:
     _lock: threading.RLock = attrs.field(factory=threading.RLock, init=False)
     # Holds a token for each ready lane, plus one that the workers pass on at shutdown. SimpleQueue
     # is written in C and wakes exactly one thread, in half the time that a Condition takes.
-    _for_workers: "queue.SimpleQueue[None]" = attrs.field(factory=queue.SimpleQueue, init=False)
+    _for_workers: queue.SimpleQueue[None] = attrs.field(factory=queue.SimpleQueue, init=False)
     _for_coordinator: threading.Condition = attrs.field(init=False)
     _for_idleness: threading.Condition = attrs.field(init=False)
     _lanes: LaneTable = attrs.field(init=False)

@@ -79,7 +79,7 @@ class RelayRound:
     full: bool = False
 
     @classmethod
-    def of(cls, outcome: BatchResults, *, full: bool) -> "RelayRound":
+    def of(cls, outcome: BatchResults, *, full: bool) -> RelayRound:
         """Summarize the results of a batch. Call this before they are written."""
         return cls(
             claimed=len(outcome),
@@ -137,9 +137,9 @@ class BatchSteps:
     after_round: Callable[[RelayRound], dt.timedelta]
     wake_up: WakeUp
     monotonic: Callable[[], float] = time.monotonic
-    writer: "ResultWriter" = attrs.field(init=False)
+    writer: ResultWriter = attrs.field(init=False)
     may_prefetch: bool = attrs.field(default=True, init=False)
-    _prefetcher: "BatchPrefetcher" = attrs.field(init=False)
+    _prefetcher: BatchPrefetcher = attrs.field(init=False)
     _last_batch_took: float = attrs.field(default=0.0, init=False)
     _has_claimed_only_jobs: bool = attrs.field(default=False, init=False)
     _last_claim_took: float = attrs.field(default=0.0, init=False)

@@ -44,7 +44,7 @@ class Heartbeat:
     _waited_until: float = attrs.field(default=-math.inf, init=False)
     _round_problem: str | None = attrs.field(default="starting", init=False)
     _claim_problem: str | None = attrs.field(default=None, init=False)
-    _batches: Sequence["weakref.ref[Batch]"] = attrs.field(default=(), init=False)
+    _batches: Sequence[weakref.ref[Batch]] = attrs.field(default=(), init=False)
 
     def reset(self) -> None:
         """Forget everything, before the first round and in a forked child."""

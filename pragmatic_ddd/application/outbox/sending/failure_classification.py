@@ -82,9 +82,7 @@ class BrokerHealth:
     _next_partition_warning: float = attrs.field(default=-math.inf, init=False)
     _lock: threading.Lock = attrs.field(init=False)
     _confirmations: int = attrs.field(default=0, init=False)
-    _confirmations_at_last_try: "OrderedDict[str, int]" = attrs.field(
-        factory=OrderedDict, init=False
-    )
+    _confirmations_at_last_try: OrderedDict[str, int] = attrs.field(factory=OrderedDict, init=False)
     _unconfirmed_in_a_row: int = attrs.field(default=0, init=False)
     _failed_probes: int = attrs.field(default=0, init=False)
     _next_probe: float | None = attrs.field(default=None, init=False)

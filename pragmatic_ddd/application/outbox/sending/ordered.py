@@ -85,10 +85,10 @@ class LaneStrategy:
     start: StartTask = start_task
     own_work: IOwnWork = NO_OWN_WORK
     _longest_call_seconds: float = attrs.field(init=False)
-    _pipelined: "PipelinedStrategy" = attrs.field(init=False)
+    _pipelined: PipelinedStrategy = attrs.field(init=False)
 
     @_pipelined.default
-    def _default_pipelined(self) -> "PipelinedStrategy":
+    def _default_pipelined(self) -> PipelinedStrategy:
         return PipelinedStrategy(
             publisher=self.publisher,
             classifier=self.classifier,

@@ -72,7 +72,7 @@ class BatchResults:
         """Whether there are messages, all are confirmed, and no Ctrl-C is pending."""
         return bool(self.sent) and not (self.untried or self.failed or self.dead or self.interrupt)
 
-    def add(self, other: "BatchResults") -> None:
+    def add(self, other: BatchResults) -> None:
         """Merge other results into these."""
         with self._lock:
             self.sent += other.sent

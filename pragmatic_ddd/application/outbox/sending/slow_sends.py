@@ -16,7 +16,6 @@ import contextvars
 import datetime as dt
 import time
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 import attrs
 
@@ -32,7 +31,6 @@ from pragmatic_ddd.ports.outbox_message import ClaimedMessage, Delivered, Failed
 
 _logger = get_logger(__name__)
 
-ResultT = TypeVar("ResultT", Delivered, FailedTry)
 
 SLOW_BATCH_SECONDS = 0.5
 # Threads that replace those whose send has exceeded the send timeout.
@@ -60,7 +58,7 @@ def send_with_backup(
     strategy: SendStrategy,
     batch: Batch,
     after_seconds: float,
-    new_backup: Callable[[], "BackupRelay"],
+    new_backup: Callable[[], BackupRelay],
 ) -> BatchResults:
     """Send a batch, starting a backup thread if it is slow, and return the unwritten results."""
     started: list[tuple[BackupRelay, Task]] = []
@@ -225,7 +223,7 @@ class BackupRelay:
         seen, results = self._seen.setdefault(sender, _Seen()), sender.results
         # Confirmations last: no result is recorded before those of its predecessors.
         counts = len(results.untried), len(results.dead), len(results.failed), len(results.sent)
-        untried, dead, failed, sent = map(slice, seen.counts, counts)
+        untried, dead, failed, sent = map(slice, seen.counts, counts, strict=True)
         seen.counts = counts
         into.sent += self._with_latest_claims(results.sent[sent])
         into.failed += self._with_latest_claims(results.failed[failed])
@@ -234,7 +232,9 @@ class BackupRelay:
             self._claims.pop(claim.message.message_id, claim) for claim in results.untried[untried]
         ]
 
-    def _with_latest_claims(self, results: Sequence[ResultT]) -> list[ResultT]:
+    def _with_latest_claims[ResultT: (Delivered, FailedTry)](
+        self, results: Sequence[ResultT]
+    ) -> list[ResultT]:
         return [
             attrs.evolve(
                 result, claimed=self._claims.pop(result.claimed.message.message_id, result.claimed)

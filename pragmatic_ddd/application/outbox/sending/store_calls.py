@@ -8,7 +8,7 @@ import datetime as dt
 import functools
 import time
 from collections.abc import Callable
-from typing import TypeVar, cast
+from typing import cast
 
 import attrs
 
@@ -19,8 +19,6 @@ from pragmatic_ddd.application.outbox.sending.timeouts import watchdog
 from pragmatic_ddd.application.outbox.store_internals import INTERNALS
 from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath
 from pragmatic_ddd.ports.outbox import StoreCall, current_store_call
-
-StoreT = TypeVar("StoreT")
 
 _logger = get_logger(__name__)
 
@@ -40,7 +38,7 @@ class StoreActivity:
     latest_at: float = 0.0
 
 
-def with_limits(
+def with_limits[StoreT](
     store: StoreT,
     config: OutboxRelayConfig,
     metrics: IEventMetrics,

@@ -46,7 +46,7 @@ class Watch:
         timeouts: How often the block has been found overdue.
     """
 
-    watchdog: "Watchdog"
+    watchdog: Watchdog
     seconds: float
     on_overdue: OnOverdue
     subject: DatabaseWait | None = None

@@ -88,7 +88,7 @@ def _figures(runs: Sequence[KillRun]) -> dict[str, Any]:
     }
 
 
-def _run_all(
+def _run_all[RunT: (KillRun, StaleRun)](
     work: Callable[[Task], RunT],
     failpoints: Iterable[Failpoint],
     times: int,
@@ -117,7 +117,7 @@ def _run_all(
     return runs
 
 
-def _until_reached(work: Callable[[Task], RunT], task: Task) -> RunT:
+def _until_reached[RunT: (KillRun, StaleRun)](work: Callable[[Task], RunT], task: Task) -> RunT:
     """Repeat with the first pass if the process exited before it reached a later one."""
     for _ in range(_TRIES - 1):
         try:

@@ -115,7 +115,7 @@ class Consumer:
         self.fate = fate
         try:
             self.subscriber(event)
-        except (ProcessDiedError, ValueError, EventGapError):
+        except ProcessDiedError, ValueError, EventGapError:
             return False
         return True
 

@@ -156,7 +156,9 @@ def test_stuck_sagas_are_found_even_if_their_start_fails(app, database):
 def test_the_state_is_found_by_the_type_of_its_key(database, kind, key):
     columns = {"total": sa.Numeric(5, 2), "day": sa.Date, "raw": sa.LargeBinary}
     identity = sa.Column("number", kind, primary_key=True)
-    table = sa.Table("state", sa.MetaData(), identity, *map(sa.Column, columns, columns.values()))
+    table = sa.Table(
+        "state", sa.MetaData(), identity, *map(sa.Column, columns, columns.values(), strict=True)
+    )
     instance = {"state_table": "state", "state_schema": None, "saga_key": str(key)}
     with database.begin() as connection:
         table.create(connection)

@@ -132,7 +132,7 @@ class Command:
     def _retry_once(self, entry_point):
         try:
             entry_point(self._attempt)
-        except (ConcurrencyError, StaleDataError):
+        except ConcurrencyError, StaleDataError:
             if not self.has_met_rival:
                 raise
             entry_point(self._attempt)

@@ -8,7 +8,7 @@ import enum
 import functools
 import time
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 from weakref import WeakKeyDictionary
 
 import attrs
@@ -21,9 +21,6 @@ from pragmatic_ddd_sqlalchemy.backends.selection import user_tables_of
 from pragmatic_ddd_sqlalchemy.errors import causes_of
 from pragmatic_ddd_sqlalchemy.session.ownership.rows.tables import tables_of
 from pragmatic_ddd_sqlalchemy.session.structure.loading import UNCACHED
-
-T = TypeVar("T")
-SubjectT = TypeVar("SubjectT", bound=sa.Table | sa.ForeignKeyConstraint)
 
 _CACHE_SECONDS = 60  # a migration can run while the process does
 _TEMPORARY = Cause.OUTAGE | Cause.ABORTED_BY_PEER | Cause.LOCK_TIMEOUT | Cause.DATABASE_LOCKED
@@ -49,7 +46,7 @@ class _Cache:
     results: dict[Hashable, object] = attrs.field(factory=dict)
 
 
-_caches: "WeakKeyDictionary[sa.Dialect, _Cache]" = WeakKeyDictionary()  # one for each engine
+_caches: WeakKeyDictionary[sa.Dialect, _Cache] = WeakKeyDictionary()  # one for each engine
 
 
 @attrs.define(eq=False)
@@ -112,7 +109,7 @@ class Catalog:
                     "ondelete"
                 )
 
-    def _cached(
+    def _cached[SubjectT: sa.Table | sa.ForeignKeyConstraint, T](
         self,
         read: Callable[[sa.Connection, SubjectT], T],
         connection: sa.Connection,
