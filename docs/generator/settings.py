@@ -14,7 +14,7 @@ from pragmatic_ddd.application.configuration import MappingConfigurationSource
 from pragmatic_ddd.application.configuration.setting_types import DURATION_OR_OFF, without_none
 from pragmatic_ddd_app.wiring.arguments import settings_source
 
-type _Field = "attrs.Attribute[Any]"  # the fields have various types
+type _Field = attrs.Attribute[Any]  # the fields have various types
 
 _APPLICATION_DEFAULTS = settings_source(MappingConfigurationSource({}))
 # A description with these words explains a default that the field's own value does not show.

@@ -1,5 +1,5 @@
 # One image for the web server, the worker and the migrations. compose.yaml has their commands.
-FROM python:3.13-slim
+FROM python:3.14-slim
 
 WORKDIR /app
 COPY pyproject.toml alembic.ini ./

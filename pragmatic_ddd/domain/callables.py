@@ -12,7 +12,7 @@ from concurrent.futures import Future
 
 from pragmatic_ddd.domain.annotations import signature_of
 
-_UNFINISHED = {
+_UNFINISHED: dict[type, str] = {
     types.CoroutineType: "a coroutine",
     types.AsyncGeneratorType: "an async generator",
     types.GeneratorType: "a generator",

@@ -43,7 +43,7 @@ _PEERS = {
     "whole_path": ("procrastinate", "pgqueuer"),
     "jobs": ("celery", "oban", "pgqueuer", "procrastinate"),
 }
-_DEFAULT_PARTS = ("outbox", "whole_path")  # jobs needs Python 3.12
+_DEFAULT_PARTS = ("outbox", "whole_path")
 _BATCH = 200
 _WARM_UP = 1_000
 _TIMEOUT_SECONDS = 120

@@ -15,7 +15,7 @@ import attrs
 from pragmatic_ddd import DomainEvent
 from tests.services import debian, maven
 from tests.services.folder import STATE, exclusive, make_whole
-from tests.services.java import java
+from tests.services.java import java, source_program
 from tests.support import servers
 
 ZONE = "Asia/Shanghai"
@@ -121,10 +121,10 @@ def orderly_member(
 
 
 def _program(source: str, folder: Path) -> list[str]:
-    debian.install([{"javac": "default-jdk-headless", "mvn": "maven"}])
+    debian.install([{"mvn": "maven"}])
     shared = STATE / "java-peer"
     with exclusive(shared):
         fetch = functools.partial(maven.fetch, artifacts=_ARTIFACTS, log=shared / "maven.log")
         make_whole(shared / "jars", fetch)
     options = [f"-Duser.home={folder}", f"-Duser.timezone={ZONE}", "-XX:TieredStopAtLevel=1"]
-    return [*java(shared / "jars", folder, options), str(Path(__file__).with_name(source))]
+    return [*java(shared / "jars", folder, options), *source_program(Path(__file__).with_name(source))]

@@ -20,3 +20,8 @@ def java(jars: Path, folder: Path, options: Sequence[str]) -> list[str]:
         "-cp",
         f"{jars}/*",
     ]
+
+
+def source_program(source: Path) -> list[str]:
+    """Return the arguments with which ``java`` compiles and runs one of the tests' own programs."""
+    return ["--source", "25", str(source)]

@@ -36,7 +36,7 @@ _SWEEP_INTERVAL_SECONDS = 0.5  # less than the default poll interval
 # If a claim has read all pending deliveries, only a failed successor remains to be found.
 _IDLE_SWEEP_INTERVAL_SECONDS = 10.0
 
-type _Query = "sa.Select[*tuple[Any, ...]]"
+type _Query = sa.Select[*tuple[Any, ...]]
 
 
 class BlockedQueue(NamedTuple):

@@ -29,11 +29,7 @@ IDLE_SECONDS = 30.0
 
 
 class JoinableThread(threading.Thread):
-    """A daemon thread that can be joined again after Ctrl-C has interrupted ``join``.
-
-    Before CPython 3.13, an interrupted ``threading.Thread.join`` marks the thread as stopped:
-    ``is_alive`` returns false and the next ``join`` returns immediately.
-    """
+    """A daemon thread that can be joined at any time: also before its start, and after a fork."""
 
     def __init__(self, name: str, work: Callable[[], object]) -> None:
         reject_late_patching(name)
@@ -234,7 +230,7 @@ class WakeUp:
 
     ``threading.Event`` is unsuitable because its lock is not reentrant. A signal handler that set
     the event while its thread held the lock would deadlock, as would a child forked at that
-    moment. In CPython 3.11, ``SimpleQueue.get`` can block forever if its timeout is very short.
+    moment.
     """
 
     _no_notification: threading.Lock = attrs.field(factory=threading.Lock, init=False)

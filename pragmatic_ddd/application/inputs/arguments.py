@@ -140,8 +140,8 @@ def check_port(name: str, value: object, port: abc.ABCMeta) -> None:
 def offers[T](value: object, protocol: Callable[..., T]) -> TypeGuard[T]:
     """Return whether a value has the members of an optional protocol, and none is ``None``.
 
-    From Python 3.12 on, ``isinstance`` would miss the members that a proxy forwards with
-    ``__getattr__``. The protocol is typed as a callable because mypy rejects an abstract ``type``.
+    ``isinstance`` would miss the members that a proxy forwards with ``__getattr__``.
+    The protocol is typed as a callable because mypy rejects an abstract ``type``.
     """
     members = cast("abc.ABCMeta", protocol).__abstractmethods__
     return all(getattr(value, member, None) is not None for member in members)

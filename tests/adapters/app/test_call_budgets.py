@@ -18,7 +18,7 @@ class Budget(NamedTuple):
     statements: int
 
 
-# Measured with Python 3.11 and the locked dependencies.
+# Measured with the locked dependencies.
 _BUDGETS = {
     "postgresql": {
         "command": Budget(calls=1523, statements=3),

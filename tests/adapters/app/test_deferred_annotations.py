@@ -19,8 +19,6 @@ from pragmatic_ddd_orjson import ValueCodecs
 from pragmatic_ddd_sqlalchemy import Versioned
 from tests.adapters.app.shop import Order, Paid, an_app, column, database
 
-pytestmark = pytest.mark.skipif(sys.version_info < (3, 14), reason="needs Python 3.14")
-
 
 @pytest.fixture
 def engine(tmp_path):

@@ -376,11 +376,10 @@ def test_an_attrs_decorator_on_a_declarative_class_is_rejected(base, decorator):
         __tablename__ = "orders"
         id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
 
-    with pytest.raises((TypeError, RuntimeError)) as caught:
+    with pytest.raises(TypeError) as caught:
         decorator(Order)
 
-    error = caught.value.__cause__ or caught.value  # Python 3.11 wraps an error of __set_name__
-    assert str(error) == "Order is a declarative class: remove its attrs decorator"
+    assert str(caught.value) == "Order is a declarative class: remove its attrs decorator"
 
 
 def test_a_column_that_hides_a_member_is_rejected(base):

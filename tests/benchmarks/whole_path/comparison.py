@@ -10,7 +10,6 @@ import attrs
 from tests.benchmarks.findings import Findings
 from tests.benchmarks.measurement import Measured, rotating_rounds
 from tests.benchmarks.whole_path.job_queues import (
-    HAS_OBAN,
     ConcurrentProcrastinate,
     Oban,
     PgQueuer,
@@ -35,9 +34,7 @@ _MAIN = "postgresql"
 _DELAYED = "delay_1ms"
 _JOBS = "jobs"
 _MARIADB_ROCKETMQ = "mariadb_rocketmq"
-_PEERS = {"procrastinate": Procrastinate, "pgqueuer": PgQueuer}
-if HAS_OBAN:
-    _PEERS["oban"] = Oban
+_PEERS = {"procrastinate": Procrastinate, "pgqueuer": PgQueuer, "oban": Oban}
 _TUNED = {
     _BATCHES: DurableBatches,
     "concurrent": ConcurrentDurable,

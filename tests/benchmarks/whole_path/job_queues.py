@@ -13,16 +13,13 @@ from concurrent.futures import ThreadPoolExecutor
 import asyncpg
 import pgqueuer
 import procrastinate
+import oban
+import oban.schema
 import sqlalchemy as sa
 import uvloop
 from sqlalchemy import orm
 
 from tests.benchmarks.whole_path.services import IN_PROGRESS, NOTE, Base, Service, Setup, add_effect
-
-HAS_OBAN = sys.version_info >= (3, 12)
-if HAS_OBAN:
-    import oban
-    import oban.schema
 
 sa.Table("inbox", Base.metadata, sa.Column("id", sa.String(36), primary_key=True))
 _DEDUPLICATE = sa.text("INSERT INTO inbox VALUES (:id) ON CONFLICT DO NOTHING")

@@ -76,7 +76,7 @@ class RelayHandover:
         try:
             # In a thread, so that a query that hangs cannot outlast the deadline.
             thread = start_thread("outbox-handover", wait)
-        except RuntimeError:  # Python 3.12 starts no thread during its exit
+        except RuntimeError:  # no more threads can be started
             wait()
         else:
             thread.join(max(0.0, deadline - time.monotonic()))

@@ -25,7 +25,7 @@ def sleep(ready):
         ready.set()
         for _ in range(600):
             time.sleep(0.1)
-            # After a fork from a thread, Python 3.13+ misses a signal that interrupts no system
+            # After a fork from a thread, Python misses a signal that interrupts no system
             # call. This changes no mask, but runs the pending handlers.
             signal.pthread_sigmask(signal.SIG_BLOCK, [])
     except KeyboardInterrupt:
