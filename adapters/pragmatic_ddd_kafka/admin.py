@@ -31,8 +31,9 @@ def connect_cluster(
     """
     last_error = LastError()
     properties = admin_properties(config) | oauth_properties(config, oauth_callback)
+    properties["error_cb"] = last_error.note
     try:
-        client = AdminClient(properties | {"error_cb": last_error.note})
+        client = AdminClient(properties)
         client.poll(0)  # older clients call the OAuth callback only when polled
         try:
             # Asking for one topic could create it.

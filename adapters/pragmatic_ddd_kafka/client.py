@@ -230,8 +230,9 @@ def check_cluster(properties: Properties, topics: Iterable[str]) -> None:
     """Raise ``KafkaStartError`` unless a broker responds and lists all the topics."""
     servers = properties["bootstrap.servers"]
     errors = ClientErrors(f"Kafka at {servers}")
+    callback: Properties = {"error_cb": errors.note}
     try:
-        client = AdminClient(properties | {"error_cb": errors.note})
+        client = AdminClient(properties | callback)
         client.poll(0)  # older clients call the OAuth callback only when polled
         try:
             found = client.list_topics(timeout=_TIMEOUT_SECONDS).topics

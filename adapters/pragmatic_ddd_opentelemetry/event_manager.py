@@ -37,11 +37,10 @@ class TracedEventManager:
     def publish_runs(
         self, runs: Sequence[Sequence[OutboxMessage]]
     ) -> Sequence[Sequence[Receipt | Exception]]:
-        results: Sequence[Sequence[Receipt | Exception]]
         tracer = self._spans.tracer()
         if tracer is None:
-            results = self._manager.publish_runs(runs)
-            return results
+            untraced: Sequence[Sequence[Receipt | Exception]] = self._manager.publish_runs(runs)
+            return untraced
         started_at_ns = time.time_ns()
 
         # Afterwards, because only the results show which messages were tried.
@@ -106,11 +105,10 @@ class TracedPipelinedEventManager(TracedEventManager):
     publish_runs = TracedEventManager.publish_runs  # or the override below would disable runs
 
     def publish_many(self, messages: Sequence[OutboxMessage]) -> Sequence[Receipt | Exception]:
-        results: Sequence[Receipt | Exception]
         tracer = self._spans.tracer()
         if tracer is None:
-            results = self._manager.publish_many(messages)
-            return results
+            untraced: Sequence[Receipt | Exception] = self._manager.publish_many(messages)
+            return untraced
         # One span per message, because each may belong to another trace.
         spans = [
             self._spans.start(tracer, partial(send_span, self._manager, message))

@@ -127,4 +127,7 @@ def _program(source: str, folder: Path) -> list[str]:
         fetch = functools.partial(maven.fetch, artifacts=_ARTIFACTS, log=shared / "maven.log")
         make_whole(shared / "jars", fetch)
     options = [f"-Duser.home={folder}", f"-Duser.timezone={ZONE}", "-XX:TieredStopAtLevel=1"]
-    return [*java(shared / "jars", folder, options), *source_program(Path(__file__).with_name(source))]
+    return [
+        *java(shared / "jars", folder, options),
+        *source_program(Path(__file__).with_name(source)),
+    ]

@@ -10,6 +10,6 @@ LOOKALIKES = (
     "ab\N{ZERO WIDTH NON-JOINER}",
     "ab\N{ZERO WIDTH JOINER}",
     "\N{ZERO WIDTH NO-BREAK SPACE}ab",  # also the byte order mark
-    "ab\U0001fae8",  # an emoji that Python 3.11 does not know
     "ab\U0001fae9",
+    "ab\U0001faea",  # an emoji that Python 3.14 does not know
 )

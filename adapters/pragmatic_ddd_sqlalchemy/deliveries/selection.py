@@ -28,7 +28,9 @@ class SubscriberSql:
         """Return the condition for its rows in any of the tables."""
         return (table.c.consumer_group == self.group) & (table.c.subscriber == self.name)
 
-    def select(self, statuses: Collection[str], *columns: sa.ColumnElement[Any]) -> sa.Select[Any]:
+    def select(
+        self, statuses: Collection[str], *columns: sa.ColumnElement[Any]
+    ) -> "sa.Select[*tuple[Any, ...]]":
         """Return a query for columns of its deliveries in these statuses."""
         table = self.tables.deliveries
         return by_status(table, statuses, *columns).where(self.owns(table))
@@ -36,7 +38,7 @@ class SubscriberSql:
 
 def by_status(
     table: sa.Table, statuses: Collection[str], *columns: sa.ColumnElement[Any]
-) -> sa.Select[Any]:
+) -> "sa.Select[*tuple[Any, ...]]":
     """Return a query for columns of the deliveries in these statuses."""
     query = sa.select(*columns).where(table.c.status.in_(sorted(map(str, statuses))))
     return force_index(query, table, STATUS_INDEX)

@@ -1,11 +1,9 @@
 """Adds and removes event listeners, and lists the events that the library uses."""
 
-import contextlib
-from collections.abc import Callable, Iterator
-from typing import Any, Literal
+from collections.abc import Callable
+from typing import Literal
 
 import sqlalchemy as sa
-from sqlalchemy.exc import InvalidRequestError
 
 SessionEvent = Literal[
     "after_transaction_create",
@@ -71,38 +69,10 @@ _Event = Literal[
 def add_listener(
     target: object, name: _Event, listener: Callable[..., object], **options: bool
 ) -> None:
-    """Like ``event.listen``, but works on connections of an ``execution_options()`` engine."""
-    try:
-        sa.event.listen(target, name, listener, **options)
-    except InvalidRequestError:
-        if not isinstance(target, sa.Connection):
-            raise
-        with _flat_dispatch(target, name):
-            sa.event.listen(target, name, listener, **options)
+    """Like ``event.listen``, but only for the events that this module lists."""
+    sa.event.listen(target, name, listener, **options)
 
 
 def remove_listener(target: object, name: _Event, listener: Callable[..., object]) -> None:
     """Undo ``add_listener``."""
-    try:
-        sa.event.remove(target, name, listener)
-    except InvalidRequestError:
-        if not isinstance(target, sa.Connection):
-            raise
-        with _flat_dispatch(target, name):
-            sa.event.remove(target, name, listener)
-
-
-@contextlib.contextmanager
-def _flat_dispatch(connection: sa.Connection, name: str) -> Iterator[None]:
-    """Work around SQLAlchemy 2.0.36, which rejects a target with two levels of parent dispatchers.
-
-    The private names are used only on versions that have this bug.
-    """
-    dispatch: Any = connection.dispatch
-    getattr(dispatch, name)  # binds the event to the real parent, so the engine's listeners run
-    parent = dispatch.parent
-    try:
-        dispatch.parent = parent.local
-        yield
-    finally:
-        dispatch.parent = parent
+    sa.event.remove(target, name, listener)

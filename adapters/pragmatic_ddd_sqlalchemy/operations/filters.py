@@ -124,7 +124,9 @@ class FilterSql:
     table: sa.Table
     dialect: sa.Dialect
 
-    def select(self, where: MessageFilter, *columns: sa.ColumnElement[Any]) -> sa.Select[Any]:
+    def select(
+        self, where: MessageFilter, *columns: sa.ColumnElement[Any]
+    ) -> "sa.Select[*tuple[Any, ...]]":
         """Return a query for columns of the matching rows."""
         query = sa.select(*columns).select_from(self.table).where(*self.conditions(where))
         if not self._is_unsent(where):

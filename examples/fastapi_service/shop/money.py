@@ -24,7 +24,7 @@ class Money:
             raise DomainError(f"a currency must be a code such as EUR, got {self.currency!r}")
         object.__setattr__(self, "amount", rounded)  # 12.5 is 12.50, also before it is stored
 
-    def __add__(self, other: "Money") -> "Money":
+    def __add__(self, other: Money) -> Money:
         if other.currency != self.currency:
             raise DomainError(f"expected an amount in {self.currency}, got {other}")
         return Money(self.amount + other.amount, self.currency)

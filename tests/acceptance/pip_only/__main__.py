@@ -13,10 +13,10 @@ from pathlib import Path
 
 import attrs
 
-from tests.services.java import source_program
 from tests.acceptance.pip_only import servers
 from tests.acceptance.pip_only.checkout import check_checkout
 from tests.acceptance.pip_only.servers import ADMIN, NAME_SERVER, PROXY, USER
+from tests.services.java import source_program
 from tests.services.process import run
 
 _HERE = Path(__file__).parent
@@ -105,7 +105,10 @@ class Part:
 
     def _read(self, published):
         account = attrs.astuple(USER) if self.has_acl else ()
-        java = [*servers.java_command(self.version, self.folder), *source_program(_HERE / "Reader.java")]
+        java = [
+            *servers.java_command(self.version, self.folder),
+            *source_program(_HERE / "Reader.java"),
+        ]
         command = ["shop.py", "consume", str(len(published))]
         read = {
             "Java client": self._run(

@@ -32,7 +32,6 @@ from tests.support.custom_broker import custom_broker
 from tests.support.tcp_gate import TcpGate
 from tests.support.waiting import eventually
 
-_IS_OLD = sa.__version__ == "2.0.36"
 _SERVER_DRIVERS = ASYNC_DRIVERS[1:]
 
 
@@ -173,7 +172,6 @@ def check_cancellations(engine, observer, settings, attempt):
     return paid
 
 
-@pytest.mark.skipif(_IS_OLD, reason="SQLAlchemy abandons a connection cancelled during its reset")
 @pytest.mark.parametrize("driver", ASYNC_DRIVERS)
 def test_cancellation_at_any_await_commits_both_change_and_event_or_neither(engine, observer):
     async def attempt(app, step):

@@ -5,7 +5,6 @@
 import contextlib
 import dataclasses
 import functools
-import sys
 from typing import ClassVar
 
 import pytest

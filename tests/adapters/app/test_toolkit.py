@@ -116,8 +116,7 @@ def observer(driver, tmp_path):
 @pytest.fixture
 def engine(driver, observer):
     url = observer.url.set(drivername=driver)
-    # Before SQLAlchemy 2.0.38, aiosqlite has no pool by default.
-    return create_async_engine(url, poolclass=sa.AsyncAdaptedQueuePool)
+    return create_async_engine(url)
 
 
 def run(app, main):

@@ -24,7 +24,7 @@ from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer, TextF
 NUMBER = "4111222233334444"
 
 
-class Access(enum.Flag, boundary=enum.STRICT):  # the default differs among 3.11 releases
+class Access(enum.Flag):
     READ = 1
 
 

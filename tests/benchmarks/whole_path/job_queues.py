@@ -6,15 +6,14 @@ the handler inserts an inbox row to apply its effect once.
 
 import asyncio
 import json
-import sys
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 
 import asyncpg
-import pgqueuer
-import procrastinate
 import oban
 import oban.schema
+import pgqueuer
+import procrastinate
 import sqlalchemy as sa
 import uvloop
 from sqlalchemy import orm

@@ -14,8 +14,6 @@ from pragmatic_ddd.application.outbox.eager.publisher import EagerWorker
 from pragmatic_ddd_app import Application, Versioned
 from tests.support.waiting import eventually
 
-# Since Python 3.12, these are inlined and are no longer calls.
-_COMPREHENSIONS = {"<listcomp>", "<setcomp>", "<dictcomp>"}
 # The names are the same in psycopg, where they are Python functions, and in sqlite3.
 _STATEMENT_METHODS = {"Cursor.execute", "Cursor.executemany"}
 
@@ -60,7 +58,7 @@ def profiled(method, samples):
 
         def note(frame, event, function):
             nonlocal statements
-            if event == "call" and frame.f_code.co_name not in _COMPREHENSIONS:
+            if event == "call":
                 calls[frame.f_globals.get("__name__", frame.f_code.co_filename)] += 1
                 if frame.f_code.co_qualname in _STATEMENT_METHODS:
                     statements += 1

@@ -122,8 +122,7 @@ def test_a_process_that_does_not_consume_reads_its_writes(app, database, new_eng
 )
 def test_many_coroutines_share_one_query_and_survive_a_cancellation(database, driver, monkeypatch):
     url = database.url.set(drivername=driver)
-    # Before SQLAlchemy 2.0.38, aiosqlite has no pool by default.
-    app = an_app(create_async_engine(url, poolclass=sa.AsyncAdaptedQueuePool, pool_size=2))
+    app = an_app(create_async_engine(url, pool_size=2))
     all_are_polled = threading.Event()
     handled = EventProgress.handled
 

@@ -2,16 +2,12 @@
 
 import pytest
 import sqlalchemy as sa
-from sqlalchemy.engine.default import DefaultDialect
 
 from pragmatic_ddd_sqlalchemy import make_sqlite_safe
 from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
 from tests.support.durable.service import HOUR, TABLES, Note, notes, on_every_database
 
 
-@pytest.mark.skipif(
-    not hasattr(DefaultDialect(), "skip_autocommit_rollback"), reason="needs SQLAlchemy 2.0.43"
-)
 @on_every_database
 def test_a_failed_transaction_leaves_nothing(new_engine, database):
     engine = make_sqlite_safe(new_engine(skip_autocommit_rollback=True))

@@ -216,8 +216,7 @@ def run_sync(url, observer):
 
 
 async def run_async(url, observer):
-    # Before SQLAlchemy 2.0.38, aiosqlite has no pool by default.
-    engine = create_async_engine(url, poolclass=sa.AsyncAdaptedQueuePool, **POOL)
+    engine = create_async_engine(url, **POOL)
     app = new_application(engine)
     Base.metadata.create_all(observer)
     try:

@@ -204,7 +204,6 @@ def test_refused_login_is_an_outage(consumer):
 
 @on_all
 def test_exhausted_pool_is_an_outage(consumer):
-    # Before SQLAlchemy 2.0.38, aiosqlite has no pool by default.
     pool = sa.AsyncAdaptedQueuePool if consumer.url.get_dialect().is_async else sa.QueuePool
     engine = consumer.connect(poolclass=pool, pool_size=1, max_overflow=0, pool_timeout=0.01)
     held = consumer.run(engine.connect)
