@@ -15,7 +15,7 @@ from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
 from pragmatic_ddd_sqlalchemy.durable.tables import format_table
 from tests.support.databases import own_database
-from tests.support.durable.service import GROUP, HOUR, TABLES, Base, an_app
+from tests.support.durable.service import GROUP, HOUR, PATIENCE, TABLES, Base, an_app
 from tests.support.durable.store_steps import SHIP, claim, events, finish
 
 
@@ -136,3 +136,7 @@ def wake():
     event = threading.Event()
     yield event
     event.set()
+    # It releases the queue of a late call, and would reconnect an engine that has been disposed.
+    for thread in threading.enumerate():
+        if thread.name == "durable-late-calls":
+            thread.join(PATIENCE.total_seconds())

@@ -75,13 +75,14 @@ def orders_with(**types):
 def round_trip(order, orders):
     engine = sa.create_engine("sqlite://")
     orders.metadata.create_all(engine)
-    with orm.Session(engine) as session:
-        session.add(order)
-        session.commit()
-        session.expunge_all()
-        loaded = session.scalar(sa.select(type(order)))
-    engine.dispose()
-    return loaded
+    try:
+        with orm.Session(engine) as session:
+            session.add(order)
+            session.commit()
+            session.expunge_all()
+            return session.scalar(sa.select(type(order)))
+    finally:
+        engine.dispose()
 
 
 @pytest.mark.parametrize(

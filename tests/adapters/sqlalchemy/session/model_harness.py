@@ -1,5 +1,6 @@
 """The base of the session state machine, which compares a real shop with the reference model."""
 
+import contextlib
 import json
 from collections import Counter as Multiset
 
@@ -21,6 +22,16 @@ WITHOUT_SAVEPOINT = ["conditional_savepoint", "rollback_only"]
 OWN_SAVEPOINT = ["create_savepoint", "nested"]
 
 Loose = dict[str, tuple[Tally, Member]]
+
+
+@contextlib.contextmanager
+def discarding():
+    """A session that has only uncommitted events raises an error, and is closed anyway."""
+    try:
+        yield
+    except UnitOfWorkError as error:
+        if "the session was closed with no later commit" not in str(error):
+            raise
 
 
 class SessionGround(RuleBasedStateMachine):
@@ -59,7 +70,8 @@ class SessionGround(RuleBasedStateMachine):
 
     def teardown(self) -> None:
         if self.session is not None:
-            self.session.close()
+            with discarding():
+                self.session.close()
         if self.connection is not None:
             self.connection.close()
 
@@ -135,7 +147,8 @@ class SessionGround(RuleBasedStateMachine):
     def _close(self) -> None:
         view = self.story.view
         pending = {id_: member for id_, member in view.members.items() if member.is_new}
-        self._session.close()
+        with discarding():
+            self._session.close()
         self._keep_new(pending)
         if self.how in WITHOUT_SAVEPOINT:
             # What is flushed stays in the outer transaction, which goes on.

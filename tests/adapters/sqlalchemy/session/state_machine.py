@@ -15,6 +15,7 @@ from tests.adapters.sqlalchemy.session.model_harness import (
     JOINED,
     OWN_SAVEPOINT,
     SessionGround,
+    discarding,
 )
 from tests.adapters.sqlalchemy.session.reference_model import (
     CHANGE,
@@ -88,7 +89,8 @@ class SessionStory(SessionGround):
             self._session.rollback()
             self._is_rolled_back()
         elif how == "reset":
-            self._session.reset()
+            with discarding():
+                self._session.reset()
             self._close()
         else:
             self._close()
