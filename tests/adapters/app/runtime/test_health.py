@@ -177,6 +177,6 @@ def test_a_kafka_consumer_is_not_live_after_a_fatal_error(engine):
     settings = {"kafka.group-instance-id": "same", "kafka.consumer-threads": 1}
     apps = [consuming(engine, broker, name, name, settings) for _ in range(2)]
     with apps[0]:
-        assert statuses(apps[0]) == [200, 200]
+        eventually(lambda: statuses(apps[0]) == [200, 200])
         with apps[1]:  # the broker fences one of two members with the same id
             eventually(lambda: sorted(map(statuses, apps)) == [[200, 200], [503, 503]])
