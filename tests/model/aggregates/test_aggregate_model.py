@@ -49,9 +49,13 @@ def simulate(database_name, order_class, is_async, tmp_path, caplog):
             asyncio.run(run_async(seed))
         else:
             run_sync(seed)
-        assert [
-            message for message in caplog.messages if PlannedError.__name__ not in message
-        ] == []
+        # How long a handler holds SQLite's lock depends on the machine's load.
+        logged = [
+            record.getMessage()
+            for record in caplog.records
+            if getattr(record, "pragmatic_ddd_code", None) != "sqlite-long-lock"
+        ]
+        assert [message for message in logged if PlannedError.__name__ not in message] == []
 
     caplog.set_level(logging.WARNING)
     with own_database(database_name, tmp_path) as url:

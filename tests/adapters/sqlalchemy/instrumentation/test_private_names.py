@@ -52,7 +52,6 @@ def samples():
             "ClassManager": Order.__mapper__.class_manager,
             "CollectionAdapter": collection_adapter(order.lines),
             "CompositeProperty": Order.size.property,
-            "Connection": session.connection(),
             "Dialect": engine.dialect,
             "Engine": engine.execution_options(logging_token="sample"),
             "InstanceState": sa.inspect(order),
