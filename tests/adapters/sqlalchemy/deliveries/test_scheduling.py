@@ -132,7 +132,8 @@ def test_an_old_process_stores_events_for_the_subscribers_of_a_new_release(new_e
     new.subscriber("audit", event_type=Step | Echo)(lambda event: seen.append(event.label))
     with old:
         new.start(roles="write")
-        publish(new, "a1")
+        publish(old, "a1")  # before the new release's first commit, which would also register them
+        assert old.wait_until_idle(PATIENCE)
         publish(new, "a2", Echo)
         new.shutdown()
         assert old.wait_until_idle(PATIENCE)
