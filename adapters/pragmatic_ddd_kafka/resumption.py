@@ -12,7 +12,6 @@ from typing import Any, Final
 
 import attrs
 from confluent_kafka import (
-    OFFSET_END,
     Consumer,
     KafkaError,
     KafkaException,
@@ -59,8 +58,9 @@ class Resumption:
         offsets = []
         for partition, cursor in zip(partitions, cursors, strict=True):
             partition.is_read = cursor.is_open
-            offset = cursor.position.offset if partition.is_read else OFFSET_END
-            offsets.append(TopicPartition(*partition.id, offset))
+            # Even an unread partition needs a real offset. The client would look a logical one up,
+            # and a late response would move the partition's next assignment there.
+            offsets.append(TopicPartition(*partition.id, cursor.position.offset))
         if self.is_cooperative:
             client.incremental_assign(offsets)
         else:
