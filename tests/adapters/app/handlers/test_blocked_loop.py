@@ -154,6 +154,32 @@ def test_a_restart_counts_as_a_crash_only_of_the_overdue_call(new_engine, databa
     assert excused == [("notify",)]
 
 
+def test_a_shutdown_does_not_excuse_a_call_that_blocks_the_loop(
+    new_engine, database, wake, time_out
+):
+    app = an_app(new_engine(), {"durable.shutdown-timeout": "0s"})
+    calls = []
+
+    @app.subscriber("render", timeout=HOUR, retry=ONCE)
+    async def render(event: Step):
+        calls.append(current_call.get())
+        wake.wait(30)
+
+    app.start()
+    publish(app, "a1")
+    eventually(lambda: calls)
+    late_calls = app._lifecycle.runtime.durable.scheduler.late_calls
+    stopping = threading.Thread(target=app.shutdown)
+    stopping.start()
+    eventually(lambda: late_calls.exist)
+    time_out(calls[0])
+    eventually(lambda: calls[0].is_abandoned)
+    wake.set()
+    stopping.join(30)
+    eventually(lambda: not late_calls.exist)
+    assert states(database) == [("FAILED", 1)]
+
+
 def test_a_stall_of_the_process_does_not_use_up_a_timeout(app, database):
     is_notifying = threading.Event()
     has_solved = threading.Event()
