@@ -77,7 +77,9 @@ class Driver:
 
     def rewind(self):
         if self._consumes and self._topic.can_be_read_again:
-            self._app().seek(self._topic.name, to="earliest")
+            app = self._app()
+            app.seek(self._topic.name, to="earliest")
+            app.store.close()
 
     def resend(self):
         """Resend the rows since the last pause, whose deliveries cannot have been purged."""
