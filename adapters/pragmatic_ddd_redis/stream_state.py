@@ -16,12 +16,6 @@ from pragmatic_ddd_redis.entry_ids import BEGINNING, before, parse_id
 
 _NO_ENTRY: Final = "~"  # marks an id that only separates the read entries from the others
 
-OLDEST: Final = "oldest"
-"""The ``last_id`` of a position that is before whichever entry is the oldest at its first read.
-
-A stream with a length limit would trim a particular entry before the consumer could read it.
-"""
-
 
 def position_at(entry_id: bytes, offset: int, *, is_entry: bool = True) -> Position:
     """Return the position after an id."""
@@ -34,8 +28,6 @@ def position_at(entry_id: bytes, offset: int, *, is_entry: bool = True) -> Posit
 
 def id_of(position: Position) -> bytes:
     """Return the id after which a position's unread entries are."""
-    if position.last_id == OLDEST:
-        return BEGINNING
     return position.last_id.removeprefix(_NO_ENTRY).encode() or BEGINNING
 
 
@@ -69,7 +61,8 @@ class StreamState:
         last_id = id_of(position)
         last = parse_id(last_id)
         name = f"stream {stream}"
-        if self.has_entry or self.highest_id == last_id or position.last_id == OLDEST:
+        is_adjacent = self.first_id is not None and before(self.first_id) == last_id
+        if self.has_entry or self.highest_id == last_id or is_adjacent:
             return None
         if parse_id(self.highest_id) < last:
             ends = f"{name} ends at id {self.highest_id.decode()}"
@@ -79,9 +72,8 @@ class StreamState:
             was_deleted = parse_id(self.highest_deleted_id) >= last
             return None if was_deleted or position.last_id.startswith(_NO_ENTRY) else is_missing
         if self.added is None:
-            is_adjacent = self.first_id is not None and before(self.first_id) == last_id
             reason = f"the entries of {name} after id {last_id.decode()} may have expired unread"
-            return Gap(reason, is_expiry=True) if position.last_id and not is_adjacent else None
+            return Gap(reason, is_expiry=True) if position.last_id else None
         if self.removed > position.offset:
             expired = counted(self.removed - position.offset, "message")
             reason = f"{expired} of {name} expired unread (after id {last_id.decode()})"

@@ -72,11 +72,15 @@ def test_the_backlog_includes_an_entry_until_it_is_acknowledged(client, topic):
     assert positions.backlog(topic) == {}
 
 
-def test_earliest_means_the_oldest_entry_at_the_first_read(client, topic, worker, publish):
-    """A length limit keeps trimming a busy stream after an operator's command."""
-    publish(1, 2, 3)
-    worker.application().seek(topic, to="earliest")
-    _keep_only(client, topic, 2)
+def test_entries_that_are_trimmed_after_a_seek_are_a_gap(client, topic, worker, publish):
+    publish(0, 1, 2, 3)
+    for place, kept in [("earliest", 3), ("after-gap", 2)]:
+        worker.application().seek(topic, to=place)
+        _keep_only(client, topic, kept)
+        with worker.application() as app:
+            assert "expired unread" in wait_for_gap(app)
+
+    worker.application().seek(topic, to="after-gap")
     worker.read(2, 3)
 
     publish(4)
