@@ -3,6 +3,7 @@
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
+from pragmatic_ddd.application.events.broker import broker_manager_of
 from pragmatic_ddd.application.events.positions import stored_positions_of
 from pragmatic_ddd.application.outbox.destination.identity import broker_of
 from pragmatic_ddd.errors import SubscriptionError
@@ -52,6 +53,13 @@ def check_start(
 def _broker_problem(new: Subscription, manager: object) -> str | None:
     if stored_positions_of(manager) is not None:
         return None
+    if broker_manager_of(manager) is None:
+        return (
+            f"the application cannot reach an event manager inside {manager.__class__.__name__}, "
+            "so it cannot apply start or store a position, and could handle the topic's whole "
+            "history: forward all other members with __getattr__, and keep start. If the class is "
+            "not a wrapper, set the group's position on its broker before you remove start"
+        )
     if broker_of(manager) != "rabbitmq":
         return f"{manager.__class__.__name__} leaves the position to its broker: remove start"
     if new.start == "earliest":

@@ -9,7 +9,7 @@ from opentelemetry.sdk.trace import TracerProvider
 
 from pragmatic_ddd import IEventManager
 from pragmatic_ddd.application.outbox.sending.ordered import is_pipelined, publishes_runs
-from pragmatic_ddd.errors import ConfigurationError, EventPublishError
+from pragmatic_ddd.errors import ConfigurationError, EventPublishError, SubscriptionError
 from pragmatic_ddd_app import Application, Router
 from pragmatic_ddd_local import CountingMetrics
 from pragmatic_ddd_opentelemetry import Tracing
@@ -193,3 +193,16 @@ def test_a_wrapper_that_cannot_store_is_refused_only_if_it_must_consume(service)
         app_with(topic="orders").start()
     with app_with() as app:
         assert app.health().is_live
+
+
+def test_a_wrapper_that_hides_its_event_manager_is_told_to_keep_start(service):
+    def create(serializer):
+        inner = RedisStreamsEventManager(a_config(), serializer, topics_with("invoices"))
+        names = [*IEventManager.__abstractmethods__, "consume_from", "store_with"]
+        return type("Explicit", (), {name: getattr(inner, name) for name in names})()
+
+    router = Router()
+    router.subscriber("desk", event_type=Step, topic="orders", start="now")(lambda event: None)
+
+    with pytest.raises(SubscriptionError, match=r"inside Explicit, .*__getattr__, and keep start"):
+        service(create, routers=[router])
