@@ -93,6 +93,9 @@ def remove(
     With --event-type, it deletes only the unfinished deliveries of that name. The JSON result adds
     `group`, `name` and `event_type`.
 
+    If no subscriber of a consumed topic remains, the service forgets its position there, so the
+    `start` of a later subscriber applies.
+
     `remove` is a bulk change that counts the unfinished events. Later events and dependent
     subscribers run without them. The command exits with 1 if a process has served the subscription
     in the last 30 seconds, because that process would register it again. If a slow transaction

@@ -4,7 +4,7 @@ import contextlib
 import datetime as dt
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 
 import attrs
 import sqlalchemy as sa
@@ -23,6 +23,7 @@ from pragmatic_ddd_app.positions import keeper
 from pragmatic_ddd_app.positions.current import current_positions
 from pragmatic_ddd_app.positions.first_positions import choose_start, undecided_start
 from pragmatic_ddd_app.positions.gap_messages import skip_gap, stopped_topic, with_time
+from pragmatic_ddd_app.positions.readers import starts_in_retired, topic_readers
 from pragmatic_ddd_app.positions.setup import SKIPPING_SETTING_FIX, unused_setting
 from pragmatic_ddd_app.registry.subscriptions import Subscriptions
 from pragmatic_ddd_app.registry.topic_starts import topic_starts
@@ -63,9 +64,13 @@ class PositionChecks:
         if broker is None or not self._subscriptions.receives:
             return
         starts = topic_starts(self._subscriptions.declared, self._subscriptions.topics_of)
+        readers = topic_readers(self._subscriptions)
         for topic in sorted(topic for topic, start in starts.items() if start is None):
             try:
-                if topic not in self._stored() and _is_new_with_messages(broker, topic):
+                restarts = starts_in_retired(self._read(self._rows.retired), starts, readers)
+                if topic in self._stored() or restarts.get(topic):
+                    continue
+                if _is_new_with_messages(broker, topic, is_retired=topic in restarts):
                     yield Problem(undecided_start(topic), choose_start(topic))
             except Exception as error:  # noqa: BLE001  # see ``_unchecked``
                 yield self._unchecked(topic, error)
@@ -129,6 +134,8 @@ class PositionChecks:
         stored = self._stored().get(topic) if broker.are_stored else None
         if stored is not None and gaps_in(stored):
             return {}
+        if broker.are_stored and topic in self._read(self._rows.retired):
+            return {}  # the group's position on the broker will not be used
         with broker.open(topic) as log:
             positions = current_positions(log, stored)
             gaps = log.gaps(positions)
@@ -138,11 +145,14 @@ class PositionChecks:
         }
 
     def _stored(self) -> _Stored:
-        """Return no positions if the table is missing, which ``schema`` reports."""
+        return self._read(self._rows.read)
 
-        def read(connection: sa.Connection) -> list[_Stored]:
+    def _read[T](self, by_topic: Callable[[sa.Connection], dict[str, T]]) -> dict[str, T]:
+        """Return no topics if the table is missing, which ``schema`` reports."""
+
+        def read(connection: sa.Connection) -> list[dict[str, T]]:
             exists = has_tables([self._rows.table], connection)
-            return [self._rows.read(connection) if exists else {}]
+            return [by_topic(connection) if exists else {}]
 
         try:
             return self._database.read(read)[0]
@@ -156,9 +166,9 @@ class PositionChecks:
         return Note(problem, "fix the cause of that error, and run doctor again")
 
 
-def _is_new_with_messages(broker: GroupPositions, topic: str) -> bool:
+def _is_new_with_messages(broker: GroupPositions, topic: str, *, is_retired: bool) -> bool:
     with broker.open(topic) as log:
-        return not log.committed() and log.has_messages()
+        return (is_retired or not log.committed()) and log.has_messages()
 
 
 def _gap_problem(broker: GroupPositions, topic: str, reasons: list[str]) -> Problem:

@@ -25,6 +25,7 @@ from pragmatic_ddd_app.migration.former_routes import first_missing_send, read_f
 from pragmatic_ddd_app.migration.heartbeats import read_heartbeats, time_until_quiet
 from pragmatic_ddd_app.migration.lost_topics import check_topics_are_named
 from pragmatic_ddd_app.migration.saga_records import check_rows_are_visible, record_page
+from pragmatic_ddd_app.positions.readers import topic_readers
 from pragmatic_ddd_app.registry.subscriptions import Subscriptions
 from pragmatic_ddd_app.wiring.format_record import STORED_FORMAT, FormatRecord
 from pragmatic_ddd_app.wiring.outbox import Wiring
@@ -213,8 +214,10 @@ class Migration:
     def _adopt_positions(self) -> None:
         rows = PositionRows(self.subscriptions.durable.tables, self.subscriptions.durable.group)
         manager = self.wiring.messaging.inspected
+        readers = topic_readers(self.subscriptions)
         for topic, positions in broker_positions(manager, self.subscriptions):
-            self._insert(functools.partial(rows.add_topic, topic=topic, positions=positions))
+            add = functools.partial(rows.add_topic, topic=topic, positions=positions)
+            self._insert(functools.partial(add, readers=readers[topic]))
 
     def _record_format(self) -> None:
         wiring = self.wiring

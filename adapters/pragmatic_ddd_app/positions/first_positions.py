@@ -16,6 +16,11 @@ def first_positions(log: TopicLog, topic: str, start: Start | None) -> dict[str,
     """
     if committed := log.committed():
         return adopted_positions(log, topic, committed, start)
+    return chosen_positions(log, topic, start)
+
+
+def chosen_positions(log: TopicLog, topic: str, start: Start | None) -> dict[str, Position]:
+    """Like ``first_positions``, but ignore the group's positions on the broker."""
     # Located before the check, so that it skips no message that arrives in between.
     chosen = log.locate(start or "earliest")
     if start is None and log.has_messages():

@@ -24,11 +24,13 @@ from pragmatic_ddd.application.logs.permanent_failures import failure_level
 from pragmatic_ddd.errors import ConfigurationError, InfrastructureError, OutboxStoreError
 from pragmatic_ddd.ports.consumer import ReceivedEvent
 from pragmatic_ddd.ports.positions import Checkpoint, Cursor, Position, Start
-from pragmatic_ddd_app.positions.first_positions import first_positions
+from pragmatic_ddd_app.positions.first_positions import chosen_positions, first_positions
 from pragmatic_ddd_app.positions.gap_messages import skip_gap, stopped_topic, with_time
+from pragmatic_ddd_app.positions.readers import starts_in_retired
 from pragmatic_ddd_sqlalchemy.deliveries.positions import (
     PositionChangedError,
     PositionRows,
+    Reader,
     StoredPosition,
     gaps_in,
 )
@@ -53,6 +55,7 @@ class PositionKeeper:
         transactions: Runs the statements.
         broker: The group's positions on the broker.
         starts: The consumed topics, each with its subscribers' ``start``.
+        readers: The subscribers of these topics.
     """
 
     def __init__(
@@ -61,11 +64,13 @@ class PositionKeeper:
         transactions: ITransactions,
         broker: GroupPositions,
         starts: Mapping[str, Start | None],
+        readers: Mapping[str, Collection[Reader]],
     ) -> None:
         self._rows = rows
         self._transactions = transactions
         self._broker = broker
         self._starts = starts
+        self._readers = readers
         self._cursors: set[Cursor] = set()
         self._problems: dict[str, str] = {}  # why a topic is not read
         self._reminders: dict[str, Reminder] = defaultdict(Reminder)
@@ -88,9 +93,10 @@ class PositionKeeper:
         except InfrastructureError as error:
             _logger.debug("cannot record the positions yet: %s", error)
         for topic, positions in found.items():
-            self._insert(self._rows.add_topic, topic, positions)
+            self._add_topic(topic, positions)
         for topic in self._starts:
             if topic in stored:
+                self._add_readers(topic)
                 self._stop_at_gaps(topic, stored[topic], ())
             elif topic not in found:
                 self._problems[topic] = _unavailable(topic)
@@ -182,7 +188,7 @@ class PositionKeeper:
         self, topic: str, partitions: _Partitions | None, cursors: Sequence[Cursor]
     ) -> None:
         if partitions is None:
-            self._insert(self._rows.add_topic, topic, self._first_positions(topic))
+            self._add_topic(topic, self._first_positions(topic))
             partitions = self._read().get(topic, {})
         if self._stop_at_gaps(topic, partitions, cursors):
             return
@@ -248,14 +254,28 @@ class PositionKeeper:
     def _first_positions(self, topic: str) -> dict[str, Position]:
         # An adapter can add a topic of its own, such as that of delayed copies.
         start = self._starts.get(topic, "earliest")
+        retired = self._transactions.read(self._rows.retired)
+        restarts = starts_in_retired(retired, self._starts, self._readers)
         try:
             with self._broker.open(topic) as log:
+                if topic in restarts:
+                    return chosen_positions(log, topic, restarts[topic])
                 return first_positions(log, topic, start)
         except ConfigurationError:
             # Another process may have just recorded the start, while the topic was still empty.
             if topic not in self._read():
                 raise
             return {}
+
+    def _add_topic(self, topic: str, positions: Mapping[str, Position]) -> None:
+        add = functools.partial(self._rows.add_topic, readers=self._readers.get(topic, ()))
+        self._insert(add, topic, positions)
+        self._add_readers(topic)  # in case a process with other subscribers was first
+
+    def _add_readers(self, topic: str) -> None:
+        if readers := self._readers.get(topic):
+            add = functools.partial(self._rows.add_readers, topic=topic, readers=readers)
+            self._transactions.write(add)
 
     def _insert(
         self,

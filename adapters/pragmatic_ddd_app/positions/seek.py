@@ -3,13 +3,15 @@
 import contextlib
 import datetime as dt
 import functools
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Literal
 
 import attrs
+import sqlalchemy as sa
 
 from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.application.capabilities import ISetsStartPositions
+from pragmatic_ddd.application.durable.config import BASE_RETENTION
 from pragmatic_ddd.application.events.positions import GroupPositions, stored_positions_of
 from pragmatic_ddd.application.events.topic_log import Gap, TopicLog
 from pragmatic_ddd.application.inputs.arguments import (
@@ -30,6 +32,7 @@ from pragmatic_ddd.ports.positions import Position, Start
 from pragmatic_ddd_app.positions.current import current_positions
 from pragmatic_ddd_app.positions.first_positions import first_positions
 from pragmatic_ddd_app.positions.gap_messages import with_time
+from pragmatic_ddd_app.positions.readers import topic_readers
 from pragmatic_ddd_app.registry.subscriptions import Subscriptions
 from pragmatic_ddd_app.registry.topic_starts import topic_starts
 from pragmatic_ddd_app.wiring.outbox import Wiring
@@ -37,6 +40,10 @@ from pragmatic_ddd_sqlalchemy.deliveries.positions import PositionRows, StoredPo
 from pragmatic_ddd_sqlalchemy.statements.table_access import if_readable
 
 _CLOCK_TOLERANCE = dt.timedelta(minutes=1)
+# How much older an unread message can look than the last one read. Its time comes from another
+# server after a failover, and on Kafka from its producer.
+_SKEW_MARGIN = dt.timedelta(minutes=10)
+_MILLISECOND = dt.timedelta(milliseconds=1)
 
 type _Target = Literal["after-gap", "earliest", "now"] | int
 type _Partitions = Mapping[str, StoredPosition]
@@ -60,6 +67,8 @@ class TopicSeek:
         self._transactions = wiring.store.internals.transactions
         self._rows = PositionRows(subscriptions.durable.tables, subscriptions.durable.group)
         self._starts = topic_starts(subscriptions.declared, subscriptions.topics_of)
+        self._readers = topic_readers(subscriptions).get(topic, set())
+        self._retention = min(subscriptions.durable.config.retention, BASE_RETENTION)
 
     def run(self, to: object, *, dry_run: bool) -> SeekResult:
         """Set the position; see ``Application.seek``."""
@@ -73,10 +82,12 @@ class TopicSeek:
         else:
             plan = self._plan(broker, self._stored(), target)
         if plan.positions and not dry_run:
-            self._transactions.write(
-                lambda connection: self._rows.replace(connection, self._topic, plan.positions)
-            )
+            self._transactions.write(functools.partial(self._write, plan.positions))
         return SeekResult(self._rows.group, plan.changes)
+
+    def _write(self, positions: Mapping[str, Position], connection: sa.Connection) -> None:
+        self._rows.replace(connection, self._topic, positions)
+        self._rows.add_readers(connection, self._topic, self._readers)
 
     def _stored(self) -> _Partitions | None:
         return self._transactions.read(self._rows.read).get(self._topic)
@@ -87,7 +98,8 @@ class TopicSeek:
             if not located:
                 problem = f"topic {self._topic} does not exist: check its name, or create it"
                 raise ConfigurationError([problem])
-            old = current_positions(log, stored)
+            is_retired = self._topic in self._transactions.read(self._rows.retired)
+            old = {} if is_retired else current_positions(log, stored)
             if target != "after-gap":
                 return _Plan(located, _changes(old, located, _recorded_gaps(stored)))
             live = log.gaps(old)
@@ -96,10 +108,51 @@ class TopicSeek:
             locate = functools.cache(log.locate)
             new = {}
             for name in reasons:
-                place = _place_after_gap(self._topic, old[name], live.get(name))
+                # It is not known what a group has skipped before its position is stored.
+                first = stored[name].first if stored and name in stored else old[name]
+                found = self._after_gap(log, locate, name, old[name], first, gap=live.get(name))
                 # A partition that no longer exists keeps its position, and only its gap ends.
-                new[name] = locate(place).get(name, old[name])
+                new[name] = found or old[name]
             return _Plan(self._with_first_positions(log, stored, new), _changes(old, new, reasons))
+
+    def _after_gap(
+        self,
+        log: TopicLog,
+        locate: Callable[[Start | int], dict[str, Position]],
+        name: str,
+        position: Position,
+        first: Position,
+        *,
+        gap: Gap | None,
+    ) -> Position | None:
+        """Return a place at or shortly before a partition's first unread message.
+
+        A recorded gap can stop showing, as when a Kafka marker takes the last offset that was read.
+        The position could then skip new messages, whereas a subscriber drops a repeated one. It has
+        no record of those before ``first``, so they stay skipped.
+        """
+        if (gap is not None and gap.is_expiry) or not position.last_id:
+            return locate("earliest").get(name)
+        if position.last_ms is None:
+            problem = (
+                f"it is not known when the last message that was read from {self._topic} was "
+                "published: seek to a time shortly before that instead"
+            )
+            raise ConfigurationError([problem])
+        since = self._with_margin(position.last_ms)
+        if first.last_ms is None:  # the partition had no earlier messages
+            return locate(since).get(name)
+        if first == position or log.gaps({name: first}):
+            # Only their times can tell the skipped messages from new ones at the same offsets.
+            return locate(max(since, min(first.last_ms, position.last_ms) + 1)).get(name)
+        found = locate(since).get(name)
+        return first if found is not None and found.offset < first.offset else found
+
+    def _with_margin(self, last_ms: int) -> int:
+        """Go back only over messages whose deliveries cannot have been purged."""
+        remembered_since = dt.datetime.now(dt.UTC) - self._retention + _SKEW_MARGIN
+        limit = min(last_ms, round(remembered_since.timestamp() * 1000))
+        return max(last_ms - _SKEW_MARGIN // _MILLISECOND, limit)
 
     def _with_first_positions(
         self, log: TopicLog, stored: _Partitions | None, new: dict[str, Position]
@@ -168,23 +221,6 @@ def _checked_target(to: object) -> _Target:
             return name
     problem = f"to must be 'after-gap', 'earliest', 'now' or a datetime, got {short_repr(to)}"
     raise ValueError(problem) if isinstance(to, str) else TypeError(problem)
-
-
-def _place_after_gap(topic: str, position: Position, gap: Gap | None) -> Start | int:
-    """Return a place at or shortly before the first unread message.
-
-    A recorded gap can stop showing, as when a Kafka marker takes the last offset that was read. The
-    position could then skip new messages, whereas a subscriber drops a repeated one.
-    """
-    if (gap is not None and gap.is_expiry) or not position.last_id:
-        return "earliest"
-    if position.last_ms is None:
-        problem = (
-            f"it is not known when the last message that was read from {topic} was published: "
-            "seek to a time shortly before that instead"
-        )
-        raise ConfigurationError([problem])
-    return position.last_ms
 
 
 def _recorded_gaps(stored: _Partitions | None) -> dict[str, str]:

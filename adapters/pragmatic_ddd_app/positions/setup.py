@@ -5,6 +5,7 @@ from pragmatic_ddd.application.events.positions import stored_positions_of
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports import IEventManager
 from pragmatic_ddd_app.positions.keeper import PositionKeeper
+from pragmatic_ddd_app.positions.readers import topic_readers
 from pragmatic_ddd_app.registry.subscriptions import Subscriptions
 from pragmatic_ddd_app.registry.topic_starts import topic_starts
 from pragmatic_ddd_sqlalchemy.deliveries.positions import PositionRows
@@ -29,7 +30,7 @@ def keeper_for(
         raise ConfigurationError([f"{unused_setting(setting)}: {SKIPPING_SETTING_FIX}"])
     rows = PositionRows(subscriptions.durable.tables, subscriptions.durable.group)
     starts = topic_starts(subscriptions.declared, subscriptions.topics_of)
-    keeper = PositionKeeper(rows, transactions, broker, starts)
+    keeper = PositionKeeper(rows, transactions, broker, starts, topic_readers(subscriptions))
     adapter.resume_with(keeper)
     return keeper
 

@@ -1,5 +1,7 @@
 """What is a gap on Kafka and what is not, for an application's consumer."""
 
+import time
+
 import pytest
 from confluent_kafka import ConsumerGroupTopicPartitions, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewPartitions
@@ -39,10 +41,10 @@ class Log:
         self.admin = AdminClient({"bootstrap.servers": self.servers})
         self.topics.create(self.name, partitions=1, **settings)
 
-    def publish(self, *numbers, partition=0):
+    def publish(self, *numbers, partition=0, age_seconds=0):
         producer = Producer({"bootstrap.servers": self.servers, "linger.ms": 0})
         for number in numbers:
-            self._produce(producer, number, partition)
+            self._produce(producer, number, partition, age_seconds)
 
     def publish_in_transaction(self, number, *, is_aborted=False):
         producer = Producer({"bootstrap.servers": self.servers, "transactional.id": unique("shop")})
@@ -76,11 +78,17 @@ class Log:
 
         eventually(lambda: committed() == offsets, committed)
 
-    def _produce(self, producer, number, partition):
+    def _produce(self, producer, number, partition, age_seconds=0):
         """Send each record in a batch of its own, so that a consumer can fetch them one by one."""
         record = outgoing(a_message(number), self.name, EVERYBODY, source="/sales")
-        headers = list(record.headers)
-        producer.produce(self.name, record.value, record.key, headers=headers, partition=partition)
+        producer.produce(
+            self.name,
+            record.value,
+            record.key,
+            headers=list(record.headers),
+            partition=partition,
+            timestamp=round((time.time() - age_seconds) * 1000),
+        )
         assert producer.flush(PATIENCE_SECONDS) == 0
 
 
@@ -162,6 +170,20 @@ def test_a_partition_that_is_added_later_is_read_from_its_beginning(log, worker)
     with worker.application("now"):
         worker.wait_for(2, 3, 4)
         log.wait_for_report(worker, {0: 2, 1: 2})
+
+
+def test_after_a_gap_it_reads_the_records_of_a_producer_whose_clock_is_behind(log, worker):
+    log.publish(0, age_seconds=120)
+    with worker.application("now"):
+        log.publish(1, 2)
+        worker.wait_for(1, 2)
+    log.recreate()
+    log.publish(3, age_seconds=60)
+    log.publish(4)
+
+    worker.application().seek(log.name, to="after-gap")
+
+    worker.read(1, 2, 3, 4)
 
 
 def test_an_adopted_offset_beyond_the_end_of_a_copied_topic_is_a_gap(log, worker):

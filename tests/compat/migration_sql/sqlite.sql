@@ -55,6 +55,11 @@ CREATE TABLE durable_position (
     last_message_id TEXT,
     last_message_ms BIGINT,
     gap TEXT,
+    first_offset BIGINT,
+    first_message_id TEXT,
+    first_message_ms BIGINT,
+    readers TEXT,
+    removed_subscribers TEXT,
     PRIMARY KEY (consumer_group, topic, partition_name)
 );
 

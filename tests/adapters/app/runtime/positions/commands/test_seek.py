@@ -6,6 +6,7 @@ import time
 import pytest
 
 from pragmatic_ddd.errors import ConfigurationError
+from pragmatic_ddd_app import Router
 from tests.adapters.app.runtime.positions.commands.steps import (
     expire_unread,
     publisher_on,
@@ -17,7 +18,7 @@ from tests.adapters.app.runtime.positions.shop import execute, offsets
 from tests.adapters.cli.test_commands import pytestmark as of_cli
 from tests.broker_suites.stored_positions import wait_for_gap
 from tests.support.brokers.catalogue import broker
-from tests.support.durable.service import Step, an_app, on_every_database, rows
+from tests.support.durable.service import PATIENCE, Echo, Step, an_app, on_every_database, rows
 from tests.support.waiting import eventually
 
 pytestmark = [of_cli, pytest.mark.service("redis")]
@@ -64,7 +65,7 @@ def test_a_gap_is_skipped_before_a_worker_has_found_it(shop, new_engine, databas
     read(shop, new_engine(), "a1 a3")
 
 
-def test_after_a_lost_tail_it_continues_with_the_first_new_message(shop, new_engine):
+def test_after_a_lost_tail_it_continues_shortly_before_the_first_new_message(shop, new_engine):
     shop.publish("a1")
     backup = shop.client.dump(shop.topic)
     a_time_between_messages()
@@ -73,9 +74,76 @@ def test_after_a_lost_tail_it_continues_with_the_first_new_message(shop, new_eng
     shop.client.restore(shop.topic, 0, backup, replace=True)
     shop.publish("a4")
 
-    assert moves(shop.consumer(new_engine()).seek(shop.topic, to="after-gap")) == [(3, 1)]
+    assert moves(shop.consumer(new_engine()).seek(shop.topic, to="after-gap")) == [(3, 0)]
 
     read(shop, new_engine(), "a1 a2 a3 a4")
+
+
+def add_at(shop, label, age):
+    """Publish an event as a server would whose clock is behind by this much."""
+    other = f"{shop.topic}-kept"
+    has_entries = shop.client.exists(shop.topic) and shop.client.rename(shop.topic, other)
+    shop.publish(label)
+    ((_, fields),) = shop.client.xrange(shop.topic)
+    shop.client.delete(shop.topic)
+    if has_entries:
+        shop.client.rename(other, shop.topic)
+    shop.client.xadd(shop.topic, fields, id=f"{round((time.time() - age) * 1000)}-0")
+
+
+@pytest.mark.parametrize("is_recreated", [False, True])
+def test_after_a_gap_it_reads_new_messages_with_earlier_times_but_no_skipped_ones(
+    shop, new_engine, is_recreated
+):
+    add_at(shop, "skipped", age=60)
+    backup = shop.client.dump(shop.topic)
+    with shop.consumer(new_engine(), "now"):
+        shop.publish("a1")
+        wait_for(shop, "a1")
+    shop.client.delete(shop.topic)
+    if not is_recreated:
+        shop.client.restore(shop.topic, 0, backup)
+    add_at(shop, "a2", age=30)
+    shop.publish("a3")
+
+    shop.consumer(new_engine()).seek(shop.topic, to="after-gap")
+
+    read(shop, new_engine(), "a1 a2 a3")
+
+
+def test_after_a_gap_a_subscriber_that_was_just_added_gets_no_earlier_events(shop, new_engine):
+    add_at(shop, "a1", age=60)
+    read(shop, new_engine(), "a1")
+    backup = shop.client.dump(shop.topic)
+    texts = []
+    router = Router()
+    router.subscriber("billing", event_type=Step, topic=shop.topic)(lambda _: None)
+    router.subscriber("sms", event_type=Step, topic=shop.topic, start="now")(
+        lambda event: texts.append(event.label)
+    )
+    with shop.consumer(new_engine(), routers=[router]):
+        shop.publish("a2", Echo)
+        eventually(lambda: offsets(new_engine()) == [2])
+    shop.client.restore(shop.topic, 0, backup, replace=True)
+    add_at(shop, "a3", age=30)
+
+    shop.consumer(new_engine()).seek(shop.topic, to="after-gap")
+
+    with shop.consumer(new_engine(), routers=[router]) as app:
+        eventually(lambda: "a3" in texts)
+        assert app.wait_until_idle(PATIENCE)
+    assert texts == ["a3"]
+
+
+def test_after_a_gap_it_does_not_go_back_to_events_whose_deliveries_may_be_purged(shop, new_engine):
+    add_at(shop, "a1", age=3700)
+    backup = shop.client.dump(shop.topic)
+    add_at(shop, "a2", age=3650)
+    read(shop, new_engine(), "a1 a2")
+    shop.client.restore(shop.topic, 0, backup, replace=True)
+    app = shop.consumer(new_engine(), settings={"durable.retention": "1h"})
+
+    assert moves(app.seek(shop.topic, to="after-gap")) == [(2, 1)]
 
 
 def test_only_the_partitions_with_a_gap_change(shop, new_engine, database):
