@@ -11,7 +11,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd_app.declarations.subscription import Subscription
 from pragmatic_ddd_app.registry.durable import DurableSetup
-from pragmatic_ddd_app.registry.group_check import enforce
+from pragmatic_ddd_app.registry.group_check import enforce_as_deploy
 from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import SubscriptionRows
 from pragmatic_ddd_sqlalchemy.errors import translated
 from pragmatic_ddd_sqlalchemy.statements.table_access import if_readable
@@ -19,7 +19,7 @@ from pragmatic_ddd_sqlalchemy.statements.table_access import if_readable
 
 @attrs.define(eq=False)
 class FirstCommit:
-    """Adds the missing subscriptions, unless a start would be rejected. Thread-safe.
+    """Adds the missing subscriptions, unless ``doctor --deploy`` would reject them. Thread-safe.
 
     Attributes:
         setup: The tables and the group.
@@ -42,7 +42,7 @@ class FirstCommit:
                 rows = SubscriptionRows(table, setup.group)
                 group = rows.read(connection)
                 if missing := group.missing(setup.registrations(subscribers)):
-                    enforce(setup.registration_problems(connection))
+                    enforce_as_deploy(setup.registration_problems(connection))
                     rows.add_missing(connection, group, missing)
                     return  # it may be rolled back, so the next commit looks again
         self.is_needed = False

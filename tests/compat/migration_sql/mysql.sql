@@ -108,8 +108,9 @@ CREATE TABLE durable_read_model (
 CREATE TABLE durable_removal (
     consumer_group VARCHAR(200) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
     subscriber VARCHAR(200) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    event_type VARCHAR(200) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
     removed_at DATETIME(6) NOT NULL,
-    PRIMARY KEY (consumer_group, subscriber)
+    PRIMARY KEY (consumer_group, subscriber, event_type)
 )ENGINE=InnoDB CHARSET=utf8mb4 COLLATE utf8mb4_bin;
 
 CREATE TABLE durable_saga (

@@ -108,8 +108,9 @@ CREATE TABLE durable_read_model (
 CREATE TABLE durable_removal (
     consumer_group TEXT NOT NULL,
     subscriber TEXT NOT NULL,
+    event_type TEXT NOT NULL,
     removed_at TIMESTAMP WITH TIME ZONE NOT NULL,
-    PRIMARY KEY (consumer_group, subscriber)
+    PRIMARY KEY (consumer_group, subscriber, event_type)
 );
 
 CREATE TABLE durable_saga (

@@ -69,11 +69,14 @@ class MoveRecords:
         )
         return {name: SubscriberKey(*target) for name, *target in self.connection.execute(query)}
 
+    def reserved(self, group: str) -> dict[str, SubscriberKey]:
+        """Return those of ``read`` whose former name is still reserved."""
+        timers = self.tables.timers
+        return self.read(group, timers.c.due_at > database_time(self.connection, timers))
+
     def start_problems(self, group: str, declared: Collection[str]) -> list[Problem]:
         """Return why code with these subscribers must not start, if it is from before a move."""
-        timers = self.tables.timers
-        is_reserved = timers.c.due_at > database_time(self.connection, timers)
-        for name, target in sorted(self.read(group, is_reserved).items()):
+        for name, target in sorted(self.reserved(group).items()):
             is_rename = target.consumer_group == group
             is_reused = is_rename and target.subscriber in declared
             if name not in declared or is_reused or not self._is_registered(target):

@@ -1,4 +1,4 @@
-"""A new subscriber does not start while a former name may have its work."""
+"""A new subscription does not start while a former name may have its work."""
 
 import datetime as dt
 import logging
@@ -7,10 +7,11 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy import orm
 
-from pragmatic_ddd import Saga, starts_with
+from pragmatic_ddd import DomainEvent, Saga, starts_with
 from pragmatic_ddd.application.diagnosis import Severity
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_app import Router, Versioned
+from pragmatic_ddd_app.moves import ApplicationMoves
 from pragmatic_ddd_sqlalchemy.durable.tables import removal_table
 from pragmatic_ddd_sqlalchemy.operations import SubscriberOperations, subscriber_operations
 from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS
@@ -132,6 +133,23 @@ def test_without_unfinished_events_only_the_deploy_check_fails(release, database
     assert [record for record in caplog.records if record.levelno >= logging.WARNING] == []
 
 
+@pytest.mark.parametrize(
+    ("event", "store"),
+    [(Step, lambda app: publish(app, "a1")), (Write, lambda app: commit(app, Write(label="a")))],
+    ids=["event", "job"],
+)
+def test_a_commit_registers_nothing_that_the_deploy_check_rejects(release, database, event, store):
+    start(release("old", event=event))
+
+    with pytest.raises(ConfigurationError, match=_REFUSAL):
+        store(release("new", event=event))
+
+    assert len(deploy_errors(release("new", event=event))) == 1
+    assert rows(database, "SELECT id FROM outbox_message") == []
+    store(release("new", event=event, elsewhere="old"))
+    assert registered(database) == {"old", "new"}
+
+
 def test_a_saga_is_not_renamed_while_it_has_running_instances(new_engine, database):
     with a_saga_app(new_engine()) as app:
         send(app, Begun, "a")
@@ -208,3 +226,115 @@ def test_a_writer_that_cannot_read_deliveries_is_rejected_too(release, database,
         writer = release("new", engine=new_engine(url, poolclass=sa.NullPool))
         with pytest.raises(ConfigurationError, match="may have unfinished events"):
             publish(writer, "a2")
+
+
+_SEPARATE = {"payments": [Step], "orders": [Echo]}
+_MERGED = {"orders": [Step, Echo]}
+_BEFORE_MOVE = {"payments": [Step, Echo], "orders": [Echo]}
+_AFTER_MOVE = {"payments": [Echo], "orders": [Step, Echo]}
+
+
+@pytest.fixture
+def handled():
+    return []
+
+
+@pytest.fixture
+def with_handlers(new_engine, handled):
+    def create(subscribers, settings=None, **arguments):
+        router = Router()
+        for name, events in subscribers.items():
+            for event in events:
+                router.subscriber(name, event_type=event)(
+                    lambda received, name=name: handled.append((name, received.label))
+                )
+        return an_app(new_engine(), settings, routers=[router], **arguments)
+
+    return create
+
+
+def merge(app, database):
+    change(database, TABLES.subscriptions, served_at=dt.datetime.now(dt.UTC) - HOUR)
+    ApplicationMoves(app).rename("payments", "orders", may_merge=True).run()
+    app.store.close()
+
+
+@on_every_database
+def test_a_subscriber_joins_another_only_with_its_backlog(with_handlers, database, handled):
+    leave_backlog(with_handlers(_SEPARATE), lambda app: publish(app, "a1"))
+    leave_backlog(with_handlers(_SEPARATE), lambda app: publish(app, "a2", Echo))
+    merged = with_handlers(_MERGED)
+
+    (error,) = deploy_errors(merged)
+    with pytest.raises(ConfigurationError, match="rename payments orders --merge`") as refusal:
+        merged.start()
+    merge(merged, database)
+
+    assert error.problem in str(refusal.value)
+    assert deploy_errors(merged) == []
+    with merged:
+        idle(merged)
+    assert handled == [("orders", "a1"), ("orders", "a2")]
+
+
+def test_a_merge_is_rolled_back_and_deployed_again(with_handlers, database):
+    leave_backlog(with_handlers(_SEPARATE))
+    merge(with_handlers(_MERGED), database)
+
+    for subscribers in (_SEPARATE, _MERGED):
+        start(with_handlers(subscribers))
+
+
+@pytest.mark.parametrize("target", ["orders", "new"])
+def test_a_handler_leaves_its_subscriber_only_without_a_backlog(
+    with_handlers, remove, handled, target
+):
+    leave_backlog(with_handlers(_BEFORE_MOVE))
+    after = {"payments": [Echo], "orders": [Echo], target: [Step, Echo]}
+    command = f"subscribers remove payments --event-type {Step.event_type}`"
+
+    with pytest.raises(ConfigurationError, match=command):
+        start(with_handlers(after))
+    with with_handlers(_BEFORE_MOVE) as previous:
+        idle(previous)
+    assert len(deploy_errors(with_handlers(after))) == 1
+    remove("payments", event_type=Step.event_type)
+    leave_backlog(with_handlers(after), lambda app: publish(app, "a2"))
+
+    assert handled == [("payments", "a1")]
+    start(with_handlers(_BEFORE_MOVE))  # a rollback
+
+
+def test_the_backlog_of_a_handler_that_stays_does_not_block_a_start(with_handlers):
+    leave_backlog(with_handlers(_BEFORE_MOVE), lambda app: publish(app, "a1", Echo))
+
+    start(with_handlers(_AFTER_MOVE))
+
+
+@pytest.mark.parametrize(("before", "after"), [(_SEPARATE, _MERGED), (_BEFORE_MOVE, _AFTER_MOVE)])
+def test_both_releases_start_if_a_different_handler_replaces_one(with_handlers, before, after):
+    leave_backlog(with_handlers(before))
+
+    start(with_handlers(after, {"durable.served-elsewhere": "payments"}))
+
+    for subscribers in (before, after):
+        start(with_handlers(subscribers))
+
+
+def test_the_removal_of_one_handler_does_not_excuse_another(with_handlers, remove):
+    start(with_handlers({"payments": [Step], "orders": [Echo, Begun]}, events=[Step, Echo, Begun]))
+    remove("orders", event_type=Begun.event_type)
+    leave_backlog(with_handlers(_SEPARATE))
+
+    with pytest.raises(ConfigurationError, match="--merge"):
+        start(with_handlers(_MERGED))
+
+
+def test_a_new_name_of_an_event_is_not_a_new_subscription(with_handlers):
+    class Stride(DomainEvent, name="durable.stride", aliases=(Step.event_type,)):
+        pass
+
+    leave_backlog(with_handlers({"payments": [Step], "orders": [Step]}))
+
+    for name in ("payments", "orders"):
+        start(with_handlers({name: [Stride]}, events=[Stride]))
