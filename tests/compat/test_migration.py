@@ -20,6 +20,7 @@ from pragmatic_ddd_app.migration import heartbeats, saga_records, steps
 from pragmatic_ddd_cli.commands import execute
 from pragmatic_ddd_sqlalchemy import define_tables, validate_schema
 from pragmatic_ddd_sqlalchemy.migrations import upgrade_to_format_10
+from pragmatic_ddd_sqlalchemy.operations import subscriber_operations
 from pragmatic_ddd_sqlalchemy.table_catalog import all_tables
 from tests.compat.application import billing_service
 from tests.compat.database import restored
@@ -227,6 +228,39 @@ def test_a_saga_that_the_same_release_renames_is_not_recorded_as_completed(monke
         assert run_sql(url, renamed) == [("old",)]
 
 
+def test_a_saga_of_another_worker_is_recorded_if_it_is_mapped():
+    with stopped_service() as url:
+        run_sql(url, "DELETE FROM durable_saga")
+        add_forgotten_sagas(url, ["old"])
+
+        billing_service(url, Base.metadata).migrate()
+
+        assert saga_statuses(url)["old"] == "COMPLETED"
+
+
+@pytest.mark.parametrize("database", EVERY_DATABASE)
+def test_the_migration_changes_nothing_while_the_application_lacks_a_saga(database):
+    with stopped_service(database) as url:
+        add_forgotten_sagas(url, ["old"])
+
+        with pytest.raises(ConfigurationError, match=r"saga compat\.dunning .* routers"):
+            billing_service(url, sa.MetaData()).migrate()
+
+        assert_names_the_command(Workflow(url).app)
+        Workflow(url).app.migrate()
+        assert saga_statuses(url)["old"] == "COMPLETED"
+
+
+def test_a_removed_saga_does_not_block_the_migration(monkeypatch):
+    monkeypatch.setattr(subscriber_operations, "_INTAKE_SECONDS", 0)
+    with stopped_service() as url:
+        with alembic_on(url):
+            upgrade_to_format_10()
+        assert execute(["subscribers", "remove", "compat.dunning", "--yes", "--database", url]) == 0
+
+        billing_service(url, sa.MetaData()).migrate()
+
+
 @pytest.mark.service("postgresql")
 def test_the_migration_changes_nothing_while_row_level_security_hides_sagas():
     with stopped_service("postgresql") as url:
@@ -275,7 +309,7 @@ def test_other_settings_than_those_of_the_outbox_are_rejected():
 def test_an_async_engine_migrates():
     with stopped_service() as url:
         engine = create_async_engine(url.replace("sqlite:", "sqlite+aiosqlite:"))
-        app = Application.service("billing", engine, metadata=sa.MetaData(), group="outbox_message")
+        app = Application.service("billing", engine, metadata=Base.metadata, group="outbox_message")
 
         app.migrate()
 

@@ -4,7 +4,8 @@ Those formats purged the record of a completed saga, and took a row without one 
 """
 
 import contextlib
-from collections.abc import Iterable
+import shlex
+from collections.abc import Collection, Iterable
 from typing import cast
 
 import sqlalchemy as sa
@@ -14,7 +15,10 @@ from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.domain import Saga
 from pragmatic_ddd.domain.saga import saga_id
 from pragmatic_ddd.errors import ConfigurationError, SagaCorrelationError
+from pragmatic_ddd_app.registry.group_check import stored_pairs
+from pragmatic_ddd_app.registry.subscriptions import Subscriptions
 from pragmatic_ddd_sqlalchemy.operations.doctor.server_checks import row_security_problems
+from pragmatic_ddd_sqlalchemy.session.structure.unmapped_fields import roots_in
 from pragmatic_ddd_sqlalchemy.statements.table_access import has_tables
 from pragmatic_ddd_sqlalchemy.timers.saga_instances import state_table_of
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
@@ -22,6 +26,49 @@ from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
 _logger = get_logger(__name__)
 
 _PAGE_SIZE = 500
+
+
+def known_sagas(subscriptions: Subscriptions, connection: sa.Connection) -> list[type[Saga]]:
+    """Return the declared sagas, and the mapped ones that other workers of the group run."""
+    declared = [found.saga.saga for found in subscriptions.declared if found.saga]
+    registered = _registered_names(subscriptions, connection)
+    mapped = [
+        root.class_
+        for root in roots_in(subscriptions.durable.tables.sagas.metadata)
+        if issubclass(root.class_, Saga) and root.class_.aggregate_name in registered
+    ]
+    return list(dict.fromkeys([*declared, *mapped]))
+
+
+def check_sagas_are_known(
+    sagas: Collection[type[Saga]], subscriptions: Subscriptions, connection: sa.Connection
+) -> None:
+    """Raise ``ConfigurationError`` for a saga that is left out, which no later run would record."""
+    timers = subscriptions.durable.timers
+    records = timers.tables.sagas
+    if not has_tables([records], connection):
+        return
+    tables = {(table.schema, table.description) for table in map(state_table_of, sagas)}
+    unknown = _registered_names(subscriptions, connection)
+    unknown -= {saga.aggregate_name for saga in sagas}
+    problems = []
+    for name in sorted(unknown.intersection(timers.sagas.names(connection, timers.outbox))):
+        query = sa.select(records.c.state_schema, records.c.state_table).filter_by(
+            outbox=timers.outbox, saga_type=name
+        )
+        schema, table = connection.execute(query.limit(1)).one()
+        # Otherwise, this release renames the saga, or has renamed or dropped its table.
+        if (schema, table) not in tables and sa.inspect(connection).has_table(table, schema):
+            remove = shlex.join(["subscribers", "remove", name])
+            problems.append(
+                f"saga {name} has run in this service, but this application does not declare it, "
+                "so its completed instances could run again: migrate with all the service's "
+                f"routers. If you have removed the saga, first run `pragmatic-ddd {remove}` "
+                "with the previous release, or with this one after the Alembic revision. Nothing "
+                "was changed"
+            )
+    if problems:
+        raise ConfigurationError(problems)
 
 
 def check_rows_are_visible(sagas: Iterable[type[Saga]], connection: sa.Connection) -> None:
@@ -65,3 +112,9 @@ def record_page(
     now = timers.database_time(connection)
     timers.sagas.add_completed(connection, timers.outbox, saga, forgotten, now)
     return ids[-1] if len(ids) == _PAGE_SIZE else None
+
+
+def _registered_names(subscriptions: Subscriptions, connection: sa.Connection) -> set[str]:
+    durable = subscriptions.durable
+    pairs = stored_pairs(durable.tables.subscriptions, connection).get(durable.group, ())
+    return {subscriber for subscriber, _ in pairs}

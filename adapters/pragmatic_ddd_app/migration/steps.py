@@ -15,7 +15,6 @@ import sqlalchemy as sa
 
 from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.application.outbox.destination.identity import Destination
-from pragmatic_ddd.domain import Saga
 from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError
 from pragmatic_ddd_app.administration import Administration
 from pragmatic_ddd_app.doctor.destination_checks import own_destination
@@ -24,7 +23,12 @@ from pragmatic_ddd_app.migration.broker_backlog import BrokerBacklog
 from pragmatic_ddd_app.migration.former_routes import first_missing_send, read_former_routes
 from pragmatic_ddd_app.migration.heartbeats import read_heartbeats, time_until_quiet
 from pragmatic_ddd_app.migration.lost_topics import check_topics_are_named
-from pragmatic_ddd_app.migration.saga_records import check_rows_are_visible, record_page
+from pragmatic_ddd_app.migration.saga_records import (
+    check_rows_are_visible,
+    check_sagas_are_known,
+    known_sagas,
+    record_page,
+)
 from pragmatic_ddd_app.positions.readers import topic_readers
 from pragmatic_ddd_app.registry.subscriptions import Subscriptions
 from pragmatic_ddd_app.wiring.format_record import STORED_FORMAT, FormatRecord
@@ -121,7 +125,9 @@ class Migration:
             problem = f"the outbox sends to {destination}, but this process would send to {own}"
             raise ConfigurationError([f"{problem}. {fix}"])
         check_topics_are_named(connection, self.wiring, self.subscriptions, self.drop_topics)
-        check_rows_are_visible(self._sagas(), connection)
+        sagas = known_sagas(self.subscriptions, connection)
+        check_sagas_are_known(sagas, self.subscriptions, connection)
+        check_rows_are_visible(sagas, connection)
         return destination
 
     def _change_tables(self) -> None:
@@ -174,12 +180,8 @@ class Migration:
         routes = check.routes_of((row.aggregate_type, row.event_type) for row in versioned)
         check.rows.add(connection, routes - check.rows.read(connection))
 
-    def _sagas(self) -> list[type[Saga]]:
-        handlers = [subscription.saga for subscription in self.subscriptions.declared]
-        return list(dict.fromkeys(handler.saga for handler in handlers if handler))
-
     def _record_sagas(self) -> None:
-        for saga in self._sagas():
+        for saga in self._transaction(functools.partial(known_sagas, self.subscriptions)):
             record = functools.partial(record_page, self.wiring.timers, saga)
             last_id = self._transaction(functools.partial(record, None))
             while last_id is not None:
