@@ -16,7 +16,6 @@ import sqlalchemy as sa
 from pragmatic_ddd._plain_text import escape_controls
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
-from pragmatic_ddd.ports.timers import TICK_AGGREGATE_TYPE
 from pragmatic_ddd_app.declarations.subscription import by_name, subscribed_names
 from pragmatic_ddd_app.migration.former_routes import consumed_events
 from pragmatic_ddd_app.registry.subscriptions import Subscriptions
@@ -24,9 +23,9 @@ from pragmatic_ddd_app.wiring.outbox import Wiring
 from pragmatic_ddd_sqlalchemy.backends.selection import force_index
 from pragmatic_ddd_sqlalchemy.durable.tables import STATUS_INDEX
 from pragmatic_ddd_sqlalchemy.rows import utc
-from pragmatic_ddd_sqlalchemy.session.structure.unmapped_fields import roots_in
 from pragmatic_ddd_sqlalchemy.statements.table_access import has_tables
 from pragmatic_ddd_sqlalchemy.statements.table_sql import database_time
+from pragmatic_ddd_sqlalchemy.tables import UNCONFIRMED_AT
 
 _SAMPLED_DELIVERIES = 10_000  # the latest of each subscriber and status
 _UUID_VERSION = 7
@@ -70,8 +69,9 @@ def check_topics_are_named(
             problem = (
                 f"subscriber {subscriber!r} has received events of another service or shard from "
                 f"topic {topic}, such as {row.event_type} {row.message_id}, and would no longer "
-                f"receive them: add topic={topic!r} to it. If it does not need them, pass "
-                f"--drop-topic {topic} (drop_topics=[{topic!r}])"
+                f"receive them: add topic={topic!r} to it. If it does not need them, or if they "
+                "are the service's own events that you have purged before the end of "
+                f"outbox.retention, pass --drop-topic {topic} (drop_topics=[{topic!r}])"
             )
             problems.append(escape_controls(problem))
     if problems:
@@ -86,7 +86,8 @@ class _Purge:
         expired_at: Rows that were sent earlier are older than the retention.
         complete_since: When the oldest remaining row was sent, if there is one. An operator's
             purge may have deleted earlier ones, even within the retention.
-        own_aggregates: The aggregate types that the service is known to send.
+        own_aggregates: The aggregate types and jobs of the remaining rows. A declaration proves
+            nothing, because a receiver also has the sender's jobs, and may have its models.
     """
 
     expired_at: dt.datetime
@@ -98,10 +99,9 @@ class _Purge:
         created_at = _time_in(delivery.message_id)
         if (created_at or utc(delivery.created_at)) <= self.expired_at:
             return True
-        if created_at and self.complete_since and created_at >= self.complete_since:
+        if self.complete_since is None or (created_at and created_at >= self.complete_since):
             return False
-        is_job = delivery.aggregate_type == delivery.event_type
-        return is_job or delivery.aggregate_type in self.own_aggregates
+        return delivery.aggregate_type in self.own_aggregates
 
 
 def _read_purge(connection: sa.Connection, wiring: Wiring) -> _Purge:
@@ -109,21 +109,16 @@ def _read_purge(connection: sa.Connection, wiring: Wiring) -> _Purge:
     columns = outbox.c
     first_id = connection.scalar(sa.select(sa.func.min(columns.id)))
     first_sent_at = connection.scalar(
-        sa.select(sa.func.min(columns.sent_at)).where(columns.sent_at.is_not(None))
+        sa.select(sa.func.min(columns.sent_at)).where(columns.sent_at < UNCONFIRMED_AT)
     )
     complete_since = None if first_sent_at is None else utc(first_sent_at)
     if first_id == 1 and complete_since is not None:  # a purge would have begun with that row
         complete_since = _EPOCH
     latest = sa.select(columns.aggregate_type).order_by(columns.id.desc())
-    own_aggregates = {
-        TICK_AGGREGATE_TYPE,
-        *(root.class_.aggregate_name for root in roots_in(wiring.metadata)),
-        *connection.scalars(latest.limit(_SAMPLED_DELIVERIES)),
-    }
     return _Purge(
         expired_at=database_time(connection, outbox) - wiring.relay_config.retention,
         complete_since=complete_since,
-        own_aggregates=own_aggregates,
+        own_aggregates=set(connection.scalars(latest.limit(_SAMPLED_DELIVERIES))),
     )
 
 

@@ -13,8 +13,10 @@ from pragmatic_ddd_app.migration import heartbeats
 from pragmatic_ddd_sqlalchemy import durable_tables
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
+from pragmatic_ddd_sqlalchemy.tables import UNCONFIRMED_AT
 from tests.adapters.app.migration.former_service import FormerService, Mail, Paid, Step, a_message
 from tests.support.databases import EVERY_DATABASE, own_database
+from tests.support.durable.service import change
 
 pytestmark = pytest.mark.service("redis")
 
@@ -60,13 +62,39 @@ def test_a_subscriber_of_another_service_must_name_the_shared_topic(service):
     assert "'steps'" not in str(caught.value)
 
 
-def test_it_is_found_with_an_empty_outbox_and_can_be_dropped(service):
-    receive(service, a_message(Paid, 1, "payment"))
+@pytest.mark.parametrize("message", [a_message(Paid, 1, "payment"), a_message(Mail, 1)])
+def test_it_is_found_with_an_empty_outbox_and_can_be_dropped(service, message):
+    receive(service, message)
     app = service.application(SUBSCRIBERS)
 
     with pytest.raises(ConfigurationError, match=f"--drop-topic {service.topic}"):
         app.migrate()
     app.migrate(drop_topics=[service.topic])
+
+
+def test_a_job_is_found_although_it_is_older_than_the_remaining_rows(service):
+    service.store_as_sent(a_message(Step, 1), a_message(Step, 2))
+    service.execute("DELETE FROM outbox_message WHERE id = 1")
+    receive(service, created(a_message(Mail, 1), ago=HOUR))
+
+    with pytest.raises(ConfigurationError, match="subscriber 'mails' has received"):
+        service.application(SUBSCRIBERS).migrate()
+
+
+def test_a_row_that_a_connector_has_not_confirmed_is_no_sign_of_a_purge(service):
+    service.store_as_sent(a_message(Step, 1), a_message(Step, 2))
+    service.execute("DELETE FROM outbox_message WHERE id = 1")
+    change(service.engine, service.store.table, sent_at=UNCONFIRMED_AT)
+    receive(service, a_message(Step, 3))
+
+    with pytest.raises(ConfigurationError, match="subscriber 'steps' has received"):
+        service.application(SUBSCRIBERS).migrate()
+
+
+def test_an_outbox_that_a_short_retention_has_emptied_is_accepted(service):
+    receive(service, *(created(a_message(kind, 1), ago=HOUR) for kind in (Step, Mail)))
+
+    service.application(SUBSCRIBERS, settings={"outbox.retention": "30min"}).migrate()
 
 
 def test_the_events_of_another_shard_are_found(service):
@@ -82,7 +110,7 @@ def test_own_events_whose_rows_were_purged_are_accepted(service):
     expired = created(a_message(Step, 1, "no longer mapped"), ago=dt.timedelta(days=8))
     purged_early = [created(a_message(kind, 2), ago=HOUR) for kind in (Step, Mail)]
     latest = a_message(Step, 3)
-    service.store_as_sent(expired, *purged_early, latest)
+    service.store_as_sent(expired, *purged_early, latest, a_message(Mail, 3))
     service.execute("DELETE FROM outbox_message WHERE id < 4")
     receive(service, latest, expired, *purged_early)
 
