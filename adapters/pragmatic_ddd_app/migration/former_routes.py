@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping
 import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd.domain import DomainEvent
+from pragmatic_ddd.domain import DomainEvent, Job
 from pragmatic_ddd.ports import OutboxStatus
 from pragmatic_ddd_app.registry.subscriptions import Subscriptions
 from pragmatic_ddd_app.wiring.outbox import Wiring
@@ -76,7 +76,9 @@ def read_former_routes(
         if subscription is None:
             undeclared.append((subscriber, name))
         topic = setup.boundary.topic_of(name)
-        if name not in classes or not topic or topic in wiring.messaging.formats:
+        if name not in classes or not topic:
+            continue
+        if setup.boundary.returns_through_broker(name) and not issubclass(classes[name], Job):
             continue
         if subscription is not None and subscription.topics and topic not in subscription.topics:
             continue  # another service's event

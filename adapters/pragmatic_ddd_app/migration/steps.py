@@ -22,6 +22,7 @@ from pragmatic_ddd_app.migration.adoption import broker_positions
 from pragmatic_ddd_app.migration.broker_backlog import BrokerBacklog
 from pragmatic_ddd_app.migration.former_routes import first_missing_send, read_former_routes
 from pragmatic_ddd_app.migration.heartbeats import read_heartbeats, time_until_quiet
+from pragmatic_ddd_app.migration.job_subscriptions import record_jobs
 from pragmatic_ddd_app.migration.lost_topics import check_topics_are_named
 from pragmatic_ddd_app.migration.saga_records import (
     check_rows_are_visible,
@@ -78,6 +79,7 @@ class Migration:
             destination = self._transaction(self._check)
             self._change_tables()
             self._insert(functools.partial(self._record_destination, destination))
+            self._transaction(functools.partial(record_jobs, self.subscriptions.durable))
             self._transaction(self._record_topics)
             self._record_sagas()
             backlog = self._receive_backlog()

@@ -4,6 +4,7 @@ import collections
 import contextlib
 import copy
 import datetime as dt
+import functools
 import re
 import socket
 import sys
@@ -18,6 +19,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from pragmatic_ddd.application.consumer.adapter import BrokerAdapter
 from pragmatic_ddd.application.consumer.adapter_config import BrokerAdapterConfig
 from pragmatic_ddd.errors import ConfigurationError, InfrastructureError
+from pragmatic_ddd.ports.outbox_claim import STORED_RECEIPT
 from pragmatic_ddd_app.migration import backlog_ends, heartbeats
 from pragmatic_ddd_app.migration.steps import Migration
 from tests.adapters.app.migration.former_service import (
@@ -117,6 +119,42 @@ def test_unread_work_is_handled_once_and_before_later_events(service):
             app.outbox.recorder(connection).record("order", "a", Step(aggregate_id="a", number=21))
         eventually(lambda: 21 in service.handled["steps"] and service.handled["mails"])
     assert service.handled == {"steps": list(range(1, 22)), "mails": [1], "payments": []}
+
+
+@on_redis
+def test_a_job_is_received_from_a_topic_with_a_format_and_its_events_are_kept(service):
+    settings = {"redis.partitions": "1"}  # as a decoder requires
+    options = {"formats": {service.topic: lambda _message: None}, "settings": settings}
+    service.by_hand = functools.partial(service.by_hand, **settings)
+    service.install(settings=settings)
+    service.consume_once()
+    service.publish(a_message(Step, 1), a_message(Mail, 1), a_message(Step, 2))
+
+    service.application(**options).migrate()
+
+    service.publish(a_message(Step, 3))
+    with service.application(**options):
+        eventually(lambda: 3 in service.handled["steps"] and service.handled["mails"])
+    assert service.handled == {"steps": [1, 2, 3], "mails": [1], "payments": []}
+
+
+@on_redis
+@pytest.mark.parametrize("engine", EVERY_DATABASE, indirect=True)
+@pytest.mark.parametrize("has_topic", [False, True])
+def test_a_relay_without_the_routers_keeps_a_job_local_after_the_migration(service, has_topic):
+    settings = {f"event.topic.{Mail.event_type}": f"{service.topic}-jobs"} if has_topic else {}
+    service.install()
+    service.execute("UPDATE durable_subscription SET is_job = 0")
+    mail = a_message(Mail, 1)
+    service.store.store([mail])
+    service.store.close()
+
+    service.application(settings=settings).migrate(skip_broker=True)
+
+    with service.application([], settings=settings, roles="relay") as relay:
+        eventually(lambda: relay.store.find(mail.message_id).receipt)
+        assert relay.store.find(mail.message_id).receipt == STORED_RECEIPT
+    assert service.stored("mails") == ids_of([mail])
 
 
 @on_keeping_brokers
