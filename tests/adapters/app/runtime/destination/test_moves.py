@@ -1,15 +1,20 @@
 """``move-outbox`` changes the destination, and ``subscribers move`` keeps its group right."""
 
+import contextlib
 import datetime as dt
 import json
+import threading
+import time
 
 import pytest
 
 from pragmatic_ddd.errors import ConfigurationError, SubscriptionError
+from pragmatic_ddd.testing.messages import delivered
 from pragmatic_ddd_sqlalchemy.operations.moving import move
 from tests.adapters.app.runtime.destination.deployment import with_redis
+from tests.adapters.app.runtime.own_work.service import Webhook, statuses
 from tests.adapters.cli.test_commands import pytestmark as of_cli
-from tests.support.durable.service import TABLES, change, on_every_database
+from tests.support.durable.service import TABLES, change, on_every_database, publish
 from tests.support.waiting import eventually
 
 pytestmark = [of_cli, with_redis]
@@ -32,6 +37,47 @@ def test_a_running_sender_stops_and_its_commits_reach_the_new_destination(
     deployment.start(deployment.app(new))
     assert (new or "durable subscribers") in deployment.receipt(label)
     deployment.wait_until_handled("shop", label)
+
+
+@pytest.mark.parametrize("group", ["shop", "billing"])
+def test_a_slow_relay_releases_its_batch_before_the_command_ends(deployment, call, group):
+    webhook = Webhook()
+    is_sending = threading.Event()
+
+    def stall(_message):
+        is_sending.set()
+        eventually(lambda: deployment.recorded() != [("custom", "shop")])
+        time.sleep(0.5)  # longer than the command's fixed wait
+
+    webhook.before_send = stall
+    old = deployment.app(event_manager=webhook, roles="relay")
+    deployment.start(deployment.app(event_manager=Webhook(), roles="write")).shutdown()
+    labels = [f"a{number}" for number in range(5)]
+    publish(deployment.hand_wired(is_eager=False), " ".join(labels))
+    deployment.start(old)
+    eventually(is_sending.is_set)
+
+    assert call(MOVE, deployment.app("orders", group=group)).code == 0
+
+    assert statuses(deployment.database) == ["SENT"] + ["PENDING"] * 4
+    deployment.start(deployment.app("orders", group=group))
+    eventually(lambda: len(deployment.handled) == len(labels))
+    assert deployment.handled == [(group, label) for label in labels]
+    assert len(webhook.sent) == 1
+
+
+@on_every_database
+def test_a_stalled_sender_cannot_mark_its_rows_after_a_move_of_the_group(deployment, call):
+    deployment.serve(deployment.app()).shutdown()
+    label = deployment.commit()
+    with contextlib.closing(deployment.hand_wired().store) as store:
+        (claimed,) = store.claim_pending(batch_size=1, lease=dt.timedelta(seconds=1))
+
+        assert call(MOVE, deployment.app(group="billing")).code == 0
+
+        assert store.mark_sent(delivered(claimed)) == 0
+    deployment.start(deployment.app(group="billing"))
+    deployment.wait_until_handled("billing", label)
 
 
 def test_old_senders_resume_after_a_move_back(deployment, call):
