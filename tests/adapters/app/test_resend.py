@@ -8,6 +8,7 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd.errors import ConfigurationError
+from pragmatic_ddd.ports.outbox_claim import STORED_RECEIPT
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, delivered
 from pragmatic_ddd_cli import main
 from pragmatic_ddd_sqlalchemy.operations import OutboxOperations
@@ -172,3 +173,19 @@ def test_the_command_checks_with_only_a_url(engine, capsys):
 
     _, output = resend("--since 2d --yes")
     assert json.loads(output.out)["changed"] == 1
+
+
+@on_every_database
+def test_a_deleted_local_job_is_left_out_but_not_an_event_from_before_the_broker(engine, capsys):
+    service = Service(engine, has_subscriber=False)
+    job = {"event_type": "shop.reset", "aggregate_type": "shop.reset", "aggregate_version": None}
+    service.sent("event", 1, receipt=STORED_RECEIPT, aggregate_version=None)
+    service.sent("local", 1, receipt=STORED_RECEIPT, **job)
+    service.sent("command", 1, **job)
+    url = engine.url.render_as_string(hide_password=False)
+    since = days_ago(2).isoformat()
+
+    assert main(["resend", "--since", since, "--dry-run", "--json", "--database", url]) == 0
+    assert json.loads(capsys.readouterr().out)["matched"] == 2
+    assert service.resend() == 2
+    assert service.app.store.find("local").status == "SENT"
