@@ -18,15 +18,20 @@ from pragmatic_ddd.errors import ConfigurationError, OutboxSchemaError
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_app.migration import heartbeats, saga_records, steps
 from pragmatic_ddd_cli.commands import execute
-from pragmatic_ddd_sqlalchemy import define_tables, validate_schema
+from pragmatic_ddd_local import InMemoryEventManager
+from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
+from pragmatic_ddd_sqlalchemy import define_tables, outbox_destination_table, validate_schema
 from pragmatic_ddd_sqlalchemy.migrations import upgrade_to_format_10
 from pragmatic_ddd_sqlalchemy.operations import subscriber_operations
 from pragmatic_ddd_sqlalchemy.table_catalog import all_tables
-from tests.compat.application import billing_service
+from tests.adapters.app.runtime.destination.hand_wired import HandWiredProgram
+from tests.compat.application import ACCOUNTS, billing_service
 from tests.compat.database import restored
 from tests.compat.sample import Billed, released
 from tests.compat.workflow import Base, Dunning, Workflow
 from tests.support.databases import EVERY_DATABASE, user_with
+from tests.support.durable.service import Step, publish
+from tests.support.waiting import eventually
 
 _FORMAT_9 = "1.0.0rc2"
 
@@ -122,6 +127,32 @@ def test_status_and_doctor_name_both_steps_before_and_after_alembic(monkeypatch,
         with alembic_on(url):
             upgrade_to_format_10()
         assert_status_names_them()
+
+
+@pytest.mark.parametrize("database", EVERY_DATABASE)
+def test_a_program_that_is_wired_by_hand_needs_only_the_destination_table(database):
+    serializer = OrjsonEventSerializer(EventTypeRegistry(Step))
+    events = InMemoryEventManager(serializer)
+    handled = []
+    events.register_subscriber("note", Step, lambda event: handled.append(event.label))
+    snapshot = released(_FORMAT_9, database)
+    outbox_ddl = [lines for lines in snapshot["ddl"] if "outbox_message" in lines[0]]
+    with restored(database, outbox_ddl, {}) as url:
+        engine = sa.create_engine(url, poolclass=sa.NullPool)
+        outbox_destination_table(sa.MetaData()).create(engine)
+        publish(HandWiredProgram(engine, serializer, events, {}, is_eager=False), "a1")
+        engine = sa.create_engine(url, poolclass=sa.NullPool)
+
+        with HandWiredProgram(engine, serializer, events, {}) as program:
+            program.store.validate_schema()
+            publish(program, "a2")
+            eventually(lambda: handled == ["a1", "a2"])
+
+        assert set(sa.inspect(engine).get_table_names()) == {
+            "outbox_message",
+            "outbox_destination",
+            ACCOUNTS.name,
+        }
 
 
 def test_alembic_creates_the_tables_that_the_first_format_lacks():
