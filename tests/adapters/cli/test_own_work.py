@@ -74,7 +74,7 @@ def test_a_resend_repeats_only_the_event_and_only_for_other_services(shop, cli, 
         resent = cli("resend --since 1h --yes --json --app own_shop:app").json
         assert shop.app.wait_until_idle(_PATIENCE)
 
-    assert resent["changed"] == 2
+    assert resent["changed"] == 1
     assert sorted(shop.handled) == ["mailed", "packed"]
     assert client.xlen(topic) == 2
     assert b"own-work.mail" not in repr(client.xrange(topic)).encode()

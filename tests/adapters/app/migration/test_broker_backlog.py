@@ -132,6 +132,7 @@ def test_a_job_is_received_from_a_topic_with_a_format_and_its_events_are_kept(se
 
     service.application(**options).migrate()
 
+    assert len(service.stored("mails")) == 1
     service.publish(a_message(Step, 3))
     with service.application(**options):
         eventually(lambda: 3 in service.handled["steps"] and service.handled["mails"])
