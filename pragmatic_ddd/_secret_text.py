@@ -9,13 +9,21 @@ from typing import Final
 
 MASK: Final = "***"
 
-_PASSWORD = re.compile(
-    r"(://[^\s:/]*:)\S{0,4000}(?=@)"  # limited, so that a long text takes linear time
-    r"|(https?://)[^\s:/@]+(?=@)"  # a token in place of the user
-    r"|(password=)(?:'[^']*'|\"[^\"]*\"|[^\s&]+)"
-    r"|([?&][\w.-]*(?:token|key|secret|sig|signature|passwd|pwd)=)[^\s&'\"]+",
-    re.IGNORECASE,
+# A user without a password may be a token.
+_LONE_USER = re.compile(r"(?<=://)[^\s:/?#]+(?=:?@)")
+# It takes the rest of the word even without an @, so that no text is searched twice.
+_URL_PASSWORD = re.compile(r"(://[^\s:/]*:)(?:\S*(@))?(\S*)")
+_NAMED_PASSWORD = re.compile(
+    r"((?:password|passwd|pwd)=)(?:'[^']*'|\"[^\"]*\"|\{[^{}]*\}[^\s&]*|[^\s&]+)", re.IGNORECASE
 )
+# Any option may hold a credential, whatever its name. HTTP clients also quote a URL without its
+# scheme. The search for the end of an address stops at the next one, so that it takes linear time.
+_OPTIONS = re.compile(
+    r"(://(?:(?!://)[^\s\"?#])*+(?=[?#])|(?=[?&#][\w.%;\[\]-]++=[.,]?+[^\s\"]))([^\s\"]+)"
+)
+# One option of those. An equals sign that no value follows may be the padding of a token.
+_OPTION = re.compile(r"([?&#](?:[\w.%;\[\]-]++=(?=[^=?&#]))?)[^?&#]+")
+_CLOSING_PUNCTUATION = "'`)]}>.,:;\\"
 
 # The ``repr`` of an error escapes its line breaks, and may escape its quotes.
 _BREAK = r"(?:\n|\\n)"
@@ -83,10 +91,19 @@ def without_secrets(text: str) -> str:
 
 
 def without_passwords(text: str) -> str:
-    """Mask the password or token of each URL and connection string."""
-    return _PASSWORD.sub(rf"\1\2\3\4{MASK}", text)
+    """Mask passwords, and in each URL a user without one and the values of query and fragment."""
+    text = _LONE_USER.sub(MASK, text)
+    text = _URL_PASSWORD.sub(lambda url: f"{url[1]}{MASK}@{url[3]}" if url[2] else url[0], text)
+    text = _NAMED_PASSWORD.sub(rf"\1{MASK}", text)
+    return _OPTIONS.sub(_without_option_values, text)
 
 
 def without_literals(text: str) -> str:
     """Mask everything between single quotes, and after one that is not closed."""
     return re.sub(_STRING_LITERAL, f"'{MASK}'", text)
+
+
+def _without_option_values(url: re.Match[str]) -> str:
+    address, rest = url.groups()
+    options = rest.rstrip(_CLOSING_PUNCTUATION)
+    return address + _OPTION.sub(rf"\1{MASK}", options) + rest[len(options) :]

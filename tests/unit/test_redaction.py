@@ -37,7 +37,22 @@ class BrokenError(Exception):
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ("https://host/a?page=2&access_token=x1&b=3", "https://host/a?page=2&access_token=***&b=3"),
+        (
+            "https://host/a?page=2&access_token=x1&b=3",
+            "https://host/a?page=***&access_token=***&b=***",
+        ),
+        ("https://host?pass=x1&x2#access_token=x3", "https://host?pass=***&***#access_token=***"),
+        ("https://host/a?next=1&amp;jwt=x1", "https://host/a?next=***&amp;jwt=***"),
+        ("https://host/a?eDE= https://host/#x1", "https://host/a?*** https://host/#***"),
+        ("mssql:///?odbc_connect=UID%3Dann%3BPWD%3Dx1", "mssql:///?odbc_connect=***"),
+        ("with url: /a?code=x1 (Caused by", "with url: /a?code=*** (Caused by"),
+        ("OSError('https://host/?auth=x'1'), then", "OSError('https://host/?auth=***'), then"),
+        ("https://host/?to=https://ann:x1@b/?c=x2: 401", "https://host/?to=***?c=***: 401"),
+        ("nats://x1@a:4222 nats://x@2@b", "nats://***@a:4222 nats://***@b"),
+        ("nats://x1@a:4222,nats://x2@b", "nats://***@a:***@b"),
+        ("https://x1:@host", "https://***:***@host"),
+        pytest.param(f"mysql://ann:{'x' * 5000}@host", "mysql://ann:***@host", id="long"),
+        ("UID=ann;PWD={x 1};", "UID=ann;PWD=***"),
         ("https://x1@host/1", "https://***@host/1"),
         ("host=db password='x 1' user=ann", "host=db password=*** user=ann"),
         (
@@ -62,7 +77,9 @@ def test_a_secret_is_masked_once(text, expected):
 @pytest.mark.parametrize(
     "text",
     [
-        "postgresql://ann@host:5432/shop and https://host:8443/a?page=2",
+        "postgresql://host:5432/shop and https://host/@ann",
+        "did you mean https://host/a? Include ?token=.",
+        "the order shop/ORDER#12 failed [SQL: UPDATE a SET b=?,c=? WHERE d=?]",
         "deadlock detected\nDETAIL:  Process 1 waits for ShareLock on transaction 2",
         'syntax error at or near "FORM"',
         "the order 'o1' is not valid, DETAIL: it is empty",
@@ -80,7 +97,13 @@ def test_a_password_with_special_characters_is_masked():
 
 @pytest.mark.parametrize(
     ("start", "repeated"),
-    [('invalid input syntax for type uuid: "', "\\"), ("", "DETAIL:  Key ("), ("[SQL: '", "\\'")],
+    [
+        ('invalid input syntax for type uuid: "', "\\"),
+        ("", "DETAIL:  Key ("),
+        ("[SQL: '", "\\'"),
+        *(("", repeated) for repeated in ("://", "://a", "?a", "&a=", "pwd={")),
+        *(("https://host/?a=", repeated) for repeated in (".", "=", "&", "a")),
+    ],
 )
 def test_a_long_value_does_not_take_quadratic_time(start, repeated):
     text = start + repeated * (300_000 // len(repeated))
