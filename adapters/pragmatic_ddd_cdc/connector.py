@@ -232,8 +232,8 @@ class CdcConnector:
 
         Raises:
             CdcError: A server setting, a missing grant or topic, or an oversized event would stop
-                the connector, its name is taken, or the outbox has another destination. Nothing was
-                changed.
+                the connector, its name is taken, the outbox has another destination, or it can skip
+                events that nothing reads back. Nothing was changed.
             KafkaStartError: Kafka is unreachable.
         """
         _reject(list(self._destination_problems()))
@@ -618,20 +618,25 @@ class CdcConnector:
 
     def _check_skip_risks(self, properties: Mapping[str, str]) -> None:
         if not self._has_checked_risks:
-            for risk in self._skip_risks(properties):
+            risks = list(self._skip_risks(properties))
+            _reject([risk for risk in risks if risk.severity is Severity.ERROR])
+            for risk in risks:
                 _misuse.always("cdc-may-skip-events").warn("%s: %s", risk.problem, risk.fix)
             self._has_checked_risks = True
 
     def _skip_risks(self, properties: Mapping[str, str]) -> Iterator[Problem]:
+        # Only reading back finds a skipped event. In relay mode, none depends on the connector.
+        is_recoverable = self.settings.read_back or self.store.mode is OutboxMode.RELAY
+        report = warning if is_recoverable else Problem
         version = self._api.plugin_version(self._properties["connector.class"])
         if version is not None and version < _MIN_DEBEZIUM:
             found, needed = (".".join(map(str, numbers)) for numbers in (version, _MIN_DEBEZIUM))
-            yield warning(
+            yield report(
                 f"Debezium {found} can skip events",
                 f"install {needed} or newer on every Connect worker",
             )
         if not self._is_postgresql and reconnects_itself(properties):
-            yield warning(
+            yield report(
                 f"with {KEEP_ALIVE}, Debezium can skip the rest of a transaction as it reconnects",
                 f"{APPLY}, without {KEEP_ALIVE} in cdc.properties",
             )

@@ -408,8 +408,8 @@ def test_apply_and_doctor_warn_about_the_known_causes_of_skips(
     assert "Debezium" not in repr(outbox.cdc.diagnose())
     assert not caplog.records
     monkeypatch.setattr("pragmatic_ddd_cdc.connector._MIN_DEBEZIUM", (3, 10, 0))
-    changes = {"properties": ("connect.keep.alive=true",), "read_back": False}
-    outbox.cdc = outbox.connector(settings=attrs.evolve(outbox.cdc.settings, **changes))
+    risky = attrs.evolve(outbox.cdc.settings, properties=("connect.keep.alive=true",))
+    outbox.cdc = outbox.connector(settings=risky)
 
     outbox.cdc.apply(dry_run=True)
     outbox.cdc.apply(dry_run=True)
@@ -419,8 +419,15 @@ def test_apply_and_doctor_warn_about_the_known_causes_of_skips(
 
     for text in (logged, repr(outbox.cdc.diagnose())):
         assert text.count("Debezium 3.7.1 can skip events") == 1
-        assert text.count("cdc.read-back is false") == 1
         assert text.count("the rest of a transaction") == (database != "postgresql")
+
+    outbox.cdc = outbox.connector(settings=attrs.evolve(risky, read_back=False))
+    for step in (outbox.cdc.apply, outbox.cdc.confirm):
+        with pytest.raises(CdcError, match=r"Debezium 3\.7\.1 can skip events"):
+            step()
+    severities = {finding.problem: finding.severity for finding in outbox.cdc.diagnose()}
+    assert severities["Debezium 3.7.1 can skip events"] == "error"
+    assert any("cdc.read-back is false" in problem for problem in severities)
 
 
 @on_postgresql
