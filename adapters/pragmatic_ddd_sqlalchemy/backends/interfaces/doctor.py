@@ -104,7 +104,9 @@ class IDatabaseChecks(Protocol):
     def isolation_problems(self, connection: sa.Connection) -> Iterable[Problem]:
         """Check how transactions affect each other. The connection is not in AUTOCOMMIT."""
 
-    def setting_problems(self, connection: sa.Connection) -> Iterable[Problem]:
+    def setting_problems(
+        self, connection: sa.Connection, *, has_own_pool: bool
+    ) -> Iterable[Problem]:
         """Find the other settings that make the library's statements fail or lose their order."""
         return ()
 

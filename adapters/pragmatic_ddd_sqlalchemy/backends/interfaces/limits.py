@@ -32,6 +32,7 @@ class ConnectionLimits:
             transaction. The engine's level has no effect on it.
         wait_timeout_seconds: On MySQL and MariaDB, how long the server keeps an idle session.
         has_snapshot_isolation: Whether MariaDB's ``innodb_snapshot_isolation`` is on.
+        has_safe_updates: Whether the session began with ``sql_safe_updates`` on.
     """
 
     problems: tuple[str, ...] = ()
@@ -40,6 +41,7 @@ class ConnectionLimits:
     autocommit_isolation: str | None = None
     wait_timeout_seconds: int | None = None
     has_snapshot_isolation: bool = False
+    has_safe_updates: bool = False
 
     def check_packet_size(self, rows: Iterable[Mapping[str, Any]]) -> None:
         """Raise ``RefusedByDatabaseError`` for a row that does not fit into one packet."""

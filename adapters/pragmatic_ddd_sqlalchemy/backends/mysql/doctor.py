@@ -82,14 +82,16 @@ class MySqlChecks(IDatabaseChecks):
                 'use create_engine(url, isolation_level="READ COMMITTED")',
             )
 
-    def setting_problems(self, connection: sa.Connection) -> Iterator[Problem]:
+    def setting_problems(
+        self, connection: sa.Connection, *, has_own_pool: bool
+    ) -> Iterator[Problem]:
         # These are not errors, because the relay may have another account or other settings.
         settings = _settings(connection)
-        if settings.get("sql_safe_updates") == "ON":
+        if settings.get("sql_safe_updates") == "ON" and not has_own_pool:
             yield deploy_blocker(
                 "sql_safe_updates is on, so the server rejects the statements that send events "
                 "and run subscribers",
-                'pass connect_args={"init_command": "SET sql_safe_updates = 0"} to create_engine',
+                "pass separate_pool=True to the store, which turns it off for its own connections",
             )
         is_logged = settings.get("log_bin") == settings.get("sql_log_bin") == "ON"
         if is_logged and settings.get("binlog_format") == "STATEMENT":

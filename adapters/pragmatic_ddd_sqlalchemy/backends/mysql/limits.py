@@ -17,7 +17,7 @@ _SETTINGS = sa.text("""
 SELECT @@character_set_client, @@character_set_connection,
     COALESCE(@@character_set_results, 'utf8mb4'), @@max_allowed_packet, @@wait_timeout, VERSION(),
     COALESCE(/*M! (SELECT variable_value FROM information_schema.session_variables
-        WHERE variable_name = 'INNODB_SNAPSHOT_ISOLATION'), */ 'OFF')
+        WHERE variable_name = 'INNODB_SNAPSHOT_ISOLATION'), */ 'OFF'), @@sql_safe_updates
 """)
 
 
@@ -29,7 +29,7 @@ def limits_of(connection: sa.Connection) -> ConnectionLimits:
 def query_limits(connection: sa.Connection) -> ConnectionLimits:
     """Ask the server for the limits of a connection."""
     settings = connection.execute(_SETTINGS).one()
-    *character_sets, packet, wait_timeout, version, snapshot_isolation = settings
+    *character_sets, packet, wait_timeout, version, snapshot_isolation, safe_updates = settings
     narrow = {*map(str, character_sets)} - {"utf8mb4"}
     is_tidb = "tidb" in str(version).lower()
     return ConnectionLimits(
@@ -38,4 +38,5 @@ def query_limits(connection: sa.Connection) -> ConnectionLimits:
         max_packet_bytes=int(packet),
         wait_timeout_seconds=int(wait_timeout),
         has_snapshot_isolation=snapshot_isolation == "ON",
+        has_safe_updates=bool(safe_updates),
     )

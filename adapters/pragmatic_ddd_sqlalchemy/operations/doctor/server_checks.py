@@ -121,7 +121,7 @@ def unused_archive(outbox: sa.Table, connection: sa.Connection) -> Iterator[Prob
         yield warning(describe_unused(archive, outbox), ARCHIVE_ADVICE)
 
 
-def isolation_problems(connection: sa.Connection) -> Iterator[Problem]:
+def isolation_problems(connection: sa.Connection, *, has_own_pool: bool) -> Iterator[Problem]:
     """Check how transactions begin, and the settings of their sessions."""
     if is_autocommit(connection):
         yield Problem(
@@ -130,7 +130,9 @@ def isolation_problems(connection: sa.Connection) -> Iterator[Problem]:
         )
     else:
         yield from backend_of(connection.dialect).doctor.isolation_problems(connection)
-    yield from backend_of(connection.dialect).doctor.setting_problems(connection)
+    yield from backend_of(connection.dialect).doctor.setting_problems(
+        connection, has_own_pool=has_own_pool
+    )
 
 
 def pooler_problems(connection: sa.Connection) -> Iterator[Problem]:

@@ -1,20 +1,24 @@
 """The settings and versions of MySQL and MariaDB that stop the library, or lose its order."""
 
 import contextlib
+import datetime as dt
 import types
 
 import pytest
 import sqlalchemy as sa
+from sqlalchemy import orm
 
-from pragmatic_ddd import DomainEvent
+from pragmatic_ddd import DomainEvent, Job
 from pragmatic_ddd.errors import OutboxSchemaError
-from pragmatic_ddd_app import Application
+from pragmatic_ddd_app import Application, Router, enqueue
+from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
 from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS
 from tests.services.mariadb import MariaDb
 from tests.services.port import Port
 from tests.services.service import Service
 from tests.support.databases import own_database
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.service("mariadb")
 
@@ -27,6 +31,10 @@ GALERA = (
 
 
 class Paid(DomainEvent, name="shop.paid"):
+    pass
+
+
+class Mail(Job, name="shop.mail"):
     pass
 
 
@@ -74,11 +82,43 @@ def own_server(folder, *options):
             server.kill()
 
 
-def test_safe_updates_are_a_warning(url):
-    (finding,) = check(service(url, "sql_safe_updates = 1"), "isolation").findings
+@pytest.mark.parametrize("pool", [sa.QueuePool, sa.NullPool])
+def test_jobs_run_with_safe_updates_and_the_application_keeps_them(tmp_path, pool):
+    router = Router()
+    seen = []
+
+    @router.subscriber("mail")
+    def mail(job: Mail, session: orm.Session) -> None:
+        seen.append(session.scalar(sa.text("SELECT @@sql_safe_updates")))
+
+    with own_database("mariadb", tmp_path) as url, contextlib.ExitStack() as stack:
+        arguments = {"init_command": "SET sql_safe_updates = 1"}
+        engine = sa.create_engine(url, poolclass=pool, connect_args=arguments)
+        stack.callback(engine.dispose)
+        app = Application.service("shop", engine, metadata=sa.MetaData(), routers=[router])
+        stack.callback(app.store.close)
+        app.store.table.metadata.create_all(engine)
+        with app:
+            with app.session() as session:
+                enqueue(session, Mail())
+                enqueue(session, Mail(), after=dt.timedelta(milliseconds=1))
+                session.commit()
+            eventually(lambda: len(seen) == 2)
+
+        assert seen == [1, 1]
+        assert check(app, "isolation").findings == ()
+
+
+def test_safe_updates_are_a_warning_for_a_store_that_shares_the_pool(url):
+    engine = service(url, "sql_safe_updates = 1").engine
+    app = Application.service(
+        "shop", engine, metadata=sa.MetaData(), store=SqlAlchemyOutboxStore(engine)
+    )
+
+    (finding,) = check(app, "isolation").findings
 
     assert (finding.check, finding.severity) == ("isolation", "warning")
-    assert "SET sql_safe_updates = 0" in finding.fix
+    assert "separate_pool=True" in finding.fix
     default = check(service(url), "isolation")
     assert (default.findings, default.notes) == ((), ())
 
