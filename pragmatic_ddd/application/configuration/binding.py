@@ -90,8 +90,8 @@ def bind[ConfigT: attrs.AttrsInstance](
     Notes:
         If the source has a ``keys`` method, an unknown key directly under the prefix is an error.
         So is a key that differs from one of the library's ``outbox`` or ``durable`` settings only
-        in its letter case or separators. Other likely misspellings, including environment
-        variables, are logged as warnings.
+        in its letter case, its separators or a typo in that first word. Other likely misspellings,
+        including environment variables, are logged as warnings.
 
         An empty value leaves a field that defaults to ``None`` unset, unless it is a valid value.
     """
@@ -138,10 +138,10 @@ class _Binder:
             return None
 
     def reject_respelled(self, valid: Collection[str]) -> None:
-        """Report keys such as ``outbox_batch_size``, unless their source also has the valid key."""
+        """Report ``outbox_batch_size`` or ``outbx.mode``, unless their source has the valid key."""
         by_normalized_name = {_normalized(key): key for key in valid}
         for key in map(str, keys_of(self.source)):
-            meant = by_normalized_name.get(_normalized(key))
+            meant = by_normalized_name.get(_normalized(key)) or _with_corrected_section(key, valid)
             if meant is None or key in self.unknown or self._is_given_with(meant, key):
                 continue
             self.unknown.add(key)
@@ -427,6 +427,18 @@ def _intended_key(
         return None if near is None else keys[near]
     if ending and _is_misspelt_prefix(name.removesuffix(f"_{ending}"), start):
         return keys[ending]
+    return None
+
+
+def _with_corrected_section(key: str, valid: Collection[str]) -> str | None:
+    """Return the valid key that differs from ``key`` only by a typo before its first dot."""
+    written, _, name = key.partition(".")
+    for valid_key in valid:
+        section, _, valid_name = valid_key.partition(".")
+        # A longer name, such as outbox2, may be a second config of the same class.
+        is_candidate = name == valid_name and section not in written
+        if is_candidate and NameMatcher([section]).nearest(written, SIMILAR):
+            return valid_key
     return None
 
 

@@ -383,8 +383,9 @@ def test_a_subscriber_that_exits_does_not_stop_the_subscribers_loop(engine):
     assert len(calls) == 2
 
 
-def test_a_topic_without_a_broker_fails_the_start_even_with_subscribers(engine):
-    app = an_app(engine, broker=None, topic="shop")
+@pytest.mark.parametrize("topic", [{"topic": "shop"}, {"settings": {"event.topic.default": "a"}}])
+def test_a_topic_without_a_broker_fails_the_start_even_with_subscribers(engine, topic):
+    app = an_app(engine, broker=None, **topic)
 
     with pytest.raises(ConfigurationError, match="broker is None, so no other service"):
         app.start()

@@ -706,7 +706,6 @@ ON_REDIS = {"broker": servers.redis_url(), "topic": "shop"}
 @pytest.mark.parametrize(
     ("name", "meant"),
     [
-        ("outbx.batch-size", "outbox.batch-size"),
         ("batch_size", "outbox.batch-size"),
         ("outbox.relay.batch-size", "outbox.batch-size"),
         ("outbox.eagr.workers", "outbox.eager.workers"),

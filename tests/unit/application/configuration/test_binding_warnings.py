@@ -49,7 +49,6 @@ def toml(tmp_path, text, encoding="utf-8"):
 @pytest.mark.parametrize(
     ("key", "nearest"),
     [
-        ("outbx.batch-size", "outbox.batch-size"),
         ("outbox.relay.batch-size", "outbox.batch-size"),
         ("kafka.consumer.group", "kafka.consumer-group"),
         ("kafka.group.id", "kafka.consumer-group"),
@@ -69,11 +68,25 @@ def test_an_unknown_key_is_logged_with_the_nearest_valid_key(tmp_path, caplog, k
 
 
 @pytest.mark.parametrize(
-    "key", ["outbox.batch.size", "Outbox.batch-size", "outbox_batch_size", "OUTBOX_BATCH_SIZE"]
+    "key",
+    [
+        "outbox.batch.size",
+        "Outbox.batch-size",
+        "outbox_batch_size",
+        "OUTBOX_BATCH_SIZE",
+        "outbx.batch-size",
+    ],
 )
 def test_a_setting_in_another_spelling_is_rejected(key):
     with pytest.raises(ConfigurationError, match=r"unknown setting; write outbox\.batch-size"):
         bind_all(MappingConfigurationSource({key: 5}))
+
+
+@pytest.mark.parametrize("section", ["outbox2", "eu-outbox", "inbox", "mailbox"])
+def test_another_section_may_have_a_key_of_the_same_name(section):
+    source = MappingConfigurationSource({f"{section}.batch-size": 5})
+
+    assert OutboxRelayConfig.bind(source) == OutboxRelayConfig()
 
 
 def test_a_program_may_pass_its_own_key_on_to_the_setting():
