@@ -27,7 +27,9 @@ def of_format_9(database):
     snapshot = released("1.0.0rc2", database)
     unused = ("inbox_", "event_places", "id_segment", "_archive", "_limit", "_burst", "_model")
     ddl = [lines for lines in snapshot["ddl"] if not any(name in lines[0] for name in unused)]
-    with restored(database, ddl, snapshot["workflow_rows"]) as url:
+    rows = dict(snapshot["workflow_rows"])
+    del rows["durable_queue"]  # so that the migration has orphans to requeue
+    with restored(database, ddl, rows) as url:
         yield Workflow(url).app
 
 

@@ -35,6 +35,7 @@ from pragmatic_ddd_app.registry.subscriptions import Subscriptions
 from pragmatic_ddd_app.wiring.format_record import STORED_FORMAT, FormatRecord
 from pragmatic_ddd_app.wiring.outbox import Wiring
 from pragmatic_ddd_sqlalchemy.backends.selection import transactions_of
+from pragmatic_ddd_sqlalchemy.deliveries.orphans import damaged_queues, requeue_orphans
 from pragmatic_ddd_sqlalchemy.deliveries.positions import PositionRows
 from pragmatic_ddd_sqlalchemy.errors import is_unique_violation, translated
 from pragmatic_ddd_sqlalchemy.statements.table_access import has_tables
@@ -78,6 +79,7 @@ class Migration:
                 return
             destination = self._transaction(self._check)
             self._change_tables()
+            self._requeue_orphans()  # before the backlog adds later deliveries
             self._insert(functools.partial(self._record_destination, destination))
             self._transaction(functools.partial(record_jobs, self.subscriptions.durable))
             self._transaction(self._record_topics)
@@ -160,6 +162,11 @@ class Migration:
                 statements = remaining
             else:
                 statements = statements[1:]
+
+    def _requeue_orphans(self) -> None:
+        tables = self.subscriptions.durable.tables
+        for queue in self._transaction(functools.partial(damaged_queues, tables)):
+            self._transaction(functools.partial(requeue_orphans, tables, queue))
 
     def _record_destination(self, destination: Destination, connection: sa.Connection) -> None:
         row = DestinationRow(self.wiring.store.table)

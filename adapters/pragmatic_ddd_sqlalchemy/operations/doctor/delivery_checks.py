@@ -7,7 +7,6 @@ from collections.abc import Collection, Iterator, Sequence
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.diagnosis import Note, Problem, RunningState, counted, warning
-from pragmatic_ddd_sqlalchemy.deliveries.orphans import count_orphans
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
 from pragmatic_ddd_sqlalchemy.operations.stalls import STALLED_AFTER
 from pragmatic_ddd_sqlalchemy.operations.subscriber_status import (
@@ -42,12 +41,6 @@ def delivery_problems(
     report_unserved = warning if group is None else RunningState
     without_worker: dict[str, list[SubscriberStatus]] = {}
     for status in subscriber_statuses(tables, group, 1, connection, outbox=outbox):
-        if orphans := count_orphans(connection, tables, status.group, status.name):
-            yield RunningState(
-                f"{_subject(status)} has {counted(orphans, 'event')} without a queue, which no "
-                "worker will claim in order; a MySQL proxy could cause this up to release 0.4.0",
-                "upgrade all processes of that group, and restart a worker, which requeues them",
-            )
         yield from _backlog_problems(status)
         if status.suspects:
             yield _crashes(status)

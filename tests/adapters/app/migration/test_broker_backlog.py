@@ -158,6 +158,22 @@ def test_a_relay_without_the_routers_keeps_a_job_local_after_the_migration(servi
     assert service.stored("mails") == ids_of([mail])
 
 
+@on_redis
+def test_a_delivery_that_has_lost_its_queue_precedes_the_unread_work(service):
+    service.install()
+    service.consume_once()
+    service.publish(a_message(Step, 1))
+    service.application(named=["steps"]).migrate()  # only to store that delivery
+    service.execute("DELETE FROM durable_queue")
+    service.forget_migration()
+    service.publish(a_message(Step, 2))
+
+    service.application().migrate()
+
+    with service.application():
+        eventually(lambda: service.handled["steps"] == [1, 2])
+
+
 @on_keeping_brokers
 @pytest.mark.parametrize(
     ("subscribers", "named", "is_kept"),

@@ -1,4 +1,4 @@
-"""Deliveries whose queue was deleted are reported by ``doctor``, and requeued by a worker."""
+"""The migration requeues the deliveries whose queue an earlier release has deleted."""
 
 import datetime as dt
 import logging
@@ -6,9 +6,10 @@ import logging
 import pytest
 import sqlalchemy as sa
 
-from pragmatic_ddd_sqlalchemy.deliveries import orphans
-from pragmatic_ddd_sqlalchemy.deliveries.orphans import OrphanRepair, count_orphans
-from pragmatic_ddd_sqlalchemy.operations.doctor.delivery_checks import delivery_problems
+from pragmatic_ddd.errors import ClaimLostError
+from pragmatic_ddd_app.migration import heartbeats
+from pragmatic_ddd_sqlalchemy.deliveries.orphans import damaged_queues, requeue_orphans
+from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from tests.support.durable.service import (
     HOUR,
     TABLES,
@@ -21,11 +22,13 @@ from tests.support.durable.service import (
     rows,
     states,
 )
-from tests.support.durable.sqlite_clock import wait_for_next_millisecond
-from tests.support.durable.store_steps import claim, drain, events, finish, labels
+from tests.support.durable.store_steps import SHIP, claim, drain, events, finish, labels
 from tests.support.waiting import eventually
 
 pytestmark = on_every_database
+
+_QUEUES = "SELECT * FROM durable_queue ORDER BY queue_key"
+_DELIVERIES = "SELECT * FROM durable_delivery ORDER BY id"
 
 
 @pytest.fixture
@@ -34,15 +37,17 @@ def store(new_store, engine):
 
 
 @pytest.fixture
-def repair(transactions):
-    return OrphanRepair(transactions, TABLES, "shop")
+def migrate(new_engine, database, monkeypatch):
+    """Migrate the stored deliveries as if an earlier release had left them."""
+    monkeypatch.setattr(heartbeats, "QUIET_PERIOD", dt.timedelta())
 
+    def run():
+        with database.begin() as connection:
+            connection.execute(sa.text("DELETE FROM outbox_format"))
+            connection.execute(sa.text("DELETE FROM outbox_destination"))
+        an_app(new_engine()).migrate()
 
-def store_at_different_times(store, batches):
-    """Keep the batches on separate pages: a page never splits deliveries that share a time."""
-    for batch in batches:
-        store.store(events(batch))
-        wait_for_next_millisecond()
+    return run
 
 
 def delete_queues(database):
@@ -50,23 +55,13 @@ def delete_queues(database):
         connection.execute(sa.delete(TABLES.queues))
 
 
-def orphan_count(database):
-    with database.connect() as connection:
-        return count_orphans(connection, TABLES, "shop", "ship")
-
-
-def run_to_the_end(repair):
-    """Return the subscribers that were woken."""
-    woken = set()
-    eventually(lambda: repair.step(woken.update) == HOUR)
-    return woken
-
-
 def warnings(caplog):
     return [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
 
 
-def test_a_worker_handles_deliveries_without_a_queue_after_its_start(new_engine, database):
+def test_a_worker_handles_deliveries_without_a_queue_after_the_migration(
+    new_engine, database, migrate
+):
     handled = []
 
     def new_app():
@@ -84,53 +79,40 @@ def test_a_worker_handles_deliveries_without_a_queue_after_its_start(new_engine,
         relay.shutdown()
     delete_queues(database)
 
+    migrate()
+
     with new_app():
         eventually(lambda: handled == ["a1", "a2"])
 
 
-def test_doctor_reports_them_until_they_are_requeued(store, repair, database):
-    def problems():
-        with database.connect() as connection:
-            return [found.problem for found in delivery_problems(TABLES, "shop", connection)]
-
-    store.store(events("a1 a2 b1"))
-    assert problems() == []
-    delete_queues(database)
-
-    (problem,) = problems()
-    assert "subscriber ship of group shop has 3 events without a queue" in problem
-    assert run_to_the_end(repair) == {"ship"}
-    assert problems() == []
-
-
-def test_doctor_checks_only_the_oldest_part_of_a_large_backlog(store, database, monkeypatch):
-    monkeypatch.setattr(orphans, "_PAGE_SIZE", 1)
-    store_at_different_times(store, ["a1", "b1", "c1", "d1", "e1"])
-    change(database, TABLES.deliveries, TABLES.deliveries.c.message_id == "e1", status="FAILED")
-    delete_queues(database)
-
-    assert orphan_count(database) == 3  # a page ends with the next row, and each status has one
-
-
-def test_orphans_precede_the_later_events_that_are_waiting(store, repair, database, caplog):
+def test_orphans_precede_the_later_events_that_are_waiting(store, migrate, database, caplog):
     store.store(events("a1 a2"))
     delete_queues(database)
     store.store(events("a3"))  # it shares its position with a1
     delete_queues(database)
     store.store(events("a4 a5"))
-    assert orphan_count(database) == 3
 
-    run_to_the_end(repair)
+    migrate()
 
     queues = claim(store)
     assert labels(queues) == "a1 a2 a3 a4 a5"
     finish(store, queues)
-    assert rows(database, "SELECT * FROM durable_queue") == []
+    assert rows(database, _QUEUES) == []
     assert warnings(caplog) == []
 
 
+def test_an_orphan_is_found_although_a_new_queue_covers_its_position(store, migrate, database):
+    store.store(events("a1"))
+    delete_queues(database)
+    store.store(events("a2"))
+
+    migrate()
+
+    assert drain(store) == "a1 a2"
+
+
 def test_orphans_do_not_overtake_an_earlier_one_that_a_new_queue_covers(
-    store, repair, database, caplog
+    store, migrate, database, caplog
 ):
     store.store(events("a1 a2"))
     delete_queues(database)
@@ -140,115 +122,73 @@ def test_orphans_do_not_overtake_an_earlier_one_that_a_new_queue_covers(
     change(database, TABLES.deliveries, is_a3, status="DONE", seq=None)
     store.store(events("a4"))
 
-    run_to_the_end(repair)
+    migrate()
 
     assert drain(store) == "a1 a2 a4"
     first, second = warnings(caplog)
     assert "event a1 " in first
     assert "event a2 " in second
+    assert "A later event of that aggregate has already been handled" in second
 
 
-def test_an_overtaken_orphan_is_requeued_with_a_warning(store, repair, database, caplog):
+def test_the_claim_of_a_killed_worker_ends(store, migrate, database):
     store.store(events("a1 a2"))
     finish(store, claim(store, limit=1))
     delete_queues(database)
     store.store(events("a3"))
-    queues = claim(store)
-    assert labels(queues) == "a3"
+    (killed,) = claim(store)
 
-    # The queue is left alone while it is claimed.
-    eventually(lambda: repair.step(set().update) == dt.timedelta(seconds=1))
-    assert orphan_count(database) == 1
-    store.complete(queues[0].deliveries)
-    delete_queues(database)
-    run_to_the_end(repair)
+    migrate()
 
-    assert labels(claim(store)) == "a2"
-    (warning,) = warnings(caplog)
-    assert "event a2 " in warning
-    assert "A later event of that aggregate has already been handled" in warning
+    with pytest.raises(ClaimLostError):
+        store.complete(killed.deliveries)
+    assert labels(claim(store)) == "a2 a3"
 
 
-def test_a_requeued_dead_letter_blocks_its_successors_again(store, repair, database):
+def test_a_requeued_dead_letter_blocks_its_successors_again(store, migrate, database):
     store.store(events("a1 a2"))
     change(database, TABLES.deliveries, TABLES.deliveries.c.message_id == "a1", status="FAILED")
     delete_queues(database)
 
-    run_to_the_end(repair)
+    migrate()
 
     assert rows(database, "SELECT tail - head, due_at FROM durable_queue") == [(2, None)]
-    assert orphan_count(database) == 0
 
 
-def test_the_scan_covers_every_page_and_changes_no_other_queue(
-    store, repair, database, monkeypatch
+@pytest.mark.parametrize("status", ["PENDING", "RETRYING", "FAILED"])
+def test_every_group_is_repaired_and_no_intact_queue_changes(
+    store, transactions, migrate, database, status
 ):
-    monkeypatch.setattr(orphans, "_PAGE_SIZE", 1)
-    monkeypatch.setattr(orphans, "_STEP_SECONDS", 0)
-    store_at_different_times(store, ["a1", "b1 c1 d1", "e1", "f1"])
+    depot = SqlAlchemyDeliveryStore(transactions, TABLES, "depot", HOUR)
+    depot.register([SHIP])
+    store.store(events("a1"))
+    depot.store(events("a1 b1"))
+    change(database, TABLES.deliveries, status=status)
     delete_queues(database)
-    store.store(events("z1 z2"))
-    intact = "SELECT * FROM durable_queue WHERE tail = 2"
-    before = rows(database, intact)
+    depot.store(events("z1 z2"))
+    assert labels(claim(depot)) == "z1 z2"
+    (intact,) = rows(database, _QUEUES)
 
-    run_to_the_end(repair)
+    migrate()
 
-    assert rows(database, intact) == before
-    assert sorted(labels(claim(store)).split()) == ["a1", "b1", "c1", "d1", "e1", "f1", "z1", "z2"]
-
-
-@pytest.fixture
-def long_backlog(store, monkeypatch):
-    """Store ten deliveries at different times. A page and a sample each hold two of them."""
-    monkeypatch.setattr(orphans, "_PAGE_SIZE", 1)
-    monkeypatch.setattr(orphans, "_MOVING_SAMPLE_SIZE", 1)
-    store_at_different_times(store, [f"{aggregate}1" for aggregate in "abcdefghij"])
+    assert intact in rows(database, _QUEUES)
+    groups = "SELECT consumer_group FROM durable_queue ORDER BY consumer_group"
+    assert rows(database, groups) == [("depot",), ("depot",), ("depot",), ("shop",)]
 
 
-def make_orphans(database, aggregates):
-    delivery = TABLES.deliveries.c
-    start = dt.datetime.now(dt.UTC) - HOUR
-    for position, aggregate in enumerate("abcdefghij"):
-        stored_at = start + dt.timedelta(seconds=position)
-        change(database, TABLES.deliveries, delivery.aggregate_id == aggregate, status_at=stored_at)
-    keys = sa.select(delivery.queue_key).where(delivery.aggregate_id.in_(list(aggregates)))
-    with database.begin() as connection:
-        connection.execute(sa.delete(TABLES.queues).where(TABLES.queues.c.queue_key.in_(keys)))
-
-
-def queue_count(database):
-    return len(rows(database, "SELECT queue_key FROM durable_queue"))
-
-
-@pytest.mark.usefixtures("long_backlog")
-@pytest.mark.parametrize("aggregate", ["c", "j"])
-def test_later_checks_reach_an_orphan_behind_deliveries_that_stay(
-    repair, database, monkeypatch, aggregate
+@pytest.mark.parametrize("is_finished", [False, True])
+def test_a_slower_run_changes_nothing_after_a_worker_has_started(
+    store, transactions, migrate, database, is_finished
 ):
-    monkeypatch.setattr(orphans.random, "random", lambda: 0.3)  # the first sample is e and f
-    make_orphans(database, aggregate)
+    store.store(events("a1"))
+    delete_queues(database)
+    (damaged,) = transactions.read(lambda connection: damaged_queues(TABLES, connection))
+    migrate()
+    queues = claim(store)
+    if is_finished:
+        finish(store, queues)
+    before = rows(database, _QUEUES), rows(database, _DELIVERIES)
 
-    run_to_the_end(repair)
-    assert queue_count(database) == 9
-    for _ in range(4):
-        run_to_the_end(repair)
+    transactions.write(lambda connection: requeue_orphans(TABLES, damaged, connection))
 
-    assert queue_count(database) == 10
-
-
-@pytest.mark.usefixtures("long_backlog")
-def test_workers_that_check_only_once_reach_it_too(transactions, database):
-    make_orphans(database, "j")
-
-    eventually(lambda: run_to_the_end(OrphanRepair(transactions, TABLES, "shop")))
-
-    assert queue_count(database) == 10
-
-
-@pytest.mark.usefixtures("long_backlog")
-def test_one_orphan_in_a_sample_leads_to_all_others(repair, database):
-    make_orphans(database, "adj")
-
-    run_to_the_end(repair)
-
-    assert queue_count(database) == 10
+    assert (rows(database, _QUEUES), rows(database, _DELIVERIES)) == before

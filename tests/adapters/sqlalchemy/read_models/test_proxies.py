@@ -38,7 +38,7 @@ def test_loading_an_erased_event_keeps_a_live_one_that_is_newer_than_the_snapsho
         stack.callback(app.shutdown)
         assert a_loader(app, transactions).run()
 
-    with database.connect() as connection:  # before a worker could requeue it
+    with database.connect() as connection:
         assert connection.scalars(sa.select(TABLES.queues.c.subscriber)).all() == ["journal"]
     run(app)
     assert notes(database) == ["a2"]

@@ -10,7 +10,6 @@ import sqlalchemy as sa
 
 from pragmatic_ddd_cli import main
 from pragmatic_ddd_sqlalchemy import outbox_table
-from pragmatic_ddd_sqlalchemy.deliveries.orphans import OrphanRepair
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from tests.adapters.sqlalchemy.size import rows, service
@@ -153,15 +152,14 @@ class Deployment:
 
 
 @contextlib.contextmanager
-def _returned(owner, method_name, is_last=lambda result: True):
-    """Wait on exit until a background thread has made its last call of a method."""
+def _returned(owner, method_name):
+    """Wait on exit until a background thread has returned from a method."""
     method = getattr(owner, method_name)
     has_returned = threading.Event()
 
     def observed(*arguments, **keywords):
         result = method(*arguments, **keywords)
-        if is_last(result):
-            has_returned.set()
+        has_returned.set()
         return result
 
     with pytest.MonkeyPatch.context() as patch:
@@ -175,7 +173,6 @@ def _started(app):
     """Start an application, and wait for the first round of its background work."""
     with contextlib.ExitStack() as running:
         with (
-            _returned(OrphanRepair, "step", lambda delay: delay >= dt.timedelta(hours=1)),
             _returned(SqlAlchemyDeliveryStore, "purge"),
             _returned(SqlAlchemyOutboxStore, "purge"),
         ):

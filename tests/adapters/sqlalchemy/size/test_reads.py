@@ -13,7 +13,6 @@ import typer
 
 from pragmatic_ddd_cli import commands
 from pragmatic_ddd_console import Console
-from pragmatic_ddd_sqlalchemy.deliveries import orphans
 from pragmatic_ddd_sqlalchemy.operations import aggregate_index
 from tests.adapters.sqlalchemy.size import operations, service
 from tests.adapters.sqlalchemy.size.deployment import Deployment
@@ -75,8 +74,6 @@ def test_reads_do_not_grow(server, tmp_path, monkeypatch):
         pytest.skip("MySQL has neither the counter Rows_read nor sequence tables")
     # The library's bounds must be below the smaller size.
     monkeypatch.setattr(aggregate_index, "NEARBY_IDS", 200)
-    monkeypatch.setattr(orphans, "_PAGE_SIZE", 100)
-    monkeypatch.setattr(orphans, "_MOVING_SAMPLE_SIZE", 100)
 
     _compare(server, 2_000, 20_000, tmp_path, monkeypatch)
 

@@ -171,16 +171,3 @@ def test_a_failure_is_logged_unless_the_scheduler_reports_the_same_outage(
     start(harness, store)
 
     assert levels_of(caplog) == levels
-
-
-def test_the_subscribers_of_requeued_orphans_are_woken(harness, store):
-    def requeue_orphans(wake):
-        harness.store.waiting += queues("a1")
-        wake(["ship"])
-        return seconds(60)
-
-    store.requeue_orphans = requeue_orphans
-
-    start(harness, store)
-
-    assert harness.store.done == ["a1"]
