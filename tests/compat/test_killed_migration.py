@@ -100,6 +100,7 @@ def migrated_state(earlier, database):
         return state_of(app)
 
 
+@pytest.mark.timeout(300)
 @pytest.mark.parametrize("database", [_SQLITE, _SLOW_POSTGRESQL, _MARIADB])
 def test_after_a_kill_before_any_change_only_the_migration_continues(database):
     expected = migrated_state(of_format_9, database)
