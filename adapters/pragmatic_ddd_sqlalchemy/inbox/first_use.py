@@ -1,8 +1,7 @@
 """Defers work until a session first needs a connection."""
 
-import contextlib
 import functools
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextvars import ContextVar
 
 import attrs
@@ -21,13 +20,12 @@ _METHODS: tuple[OverriddenMethod, ...] = ("get_bind", "connection", "begin")
 _preparing: ContextVar[object] = ContextVar("preparing", default=None)
 
 
-@contextlib.contextmanager
 def on_first_use(
-    session: Session, prepare: Callable[[], object], *, is_async: bool
-) -> Iterator[None]:
-    """Call ``prepare`` before the block first uses the session, or else after the block.
+    session: Session, prepare: Callable[[], object], block: Callable[[], None], *, is_async: bool
+) -> None:
+    """Call ``block``, and call ``prepare`` before it first uses the session, or else afterwards.
 
-    If it fails, so does every later use, and the block as a whole, even if it catches the error.
+    If that fails, so does every later use, and the block as a whole, even if it catches the error.
     """
     transaction = session.begin()  # it connects to nothing
 
@@ -47,7 +45,7 @@ def on_first_use(
     overrides["begin"] = functools.partial(_begin_savepoint, overrides["begin"], refusals)
     restore_methods = override_methods(session, overrides)
     try:
-        yield
+        block()
         first_use.ensure()
     except Exception as error:
         # A handler can recover from a refused begin(), so an unrelated failure is still retried.
