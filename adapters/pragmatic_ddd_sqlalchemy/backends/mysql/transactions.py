@@ -2,6 +2,7 @@
 
 import re
 from contextlib import AbstractContextManager
+from typing import Any
 
 import sqlalchemy as sa
 from sqlalchemy.exc import DBAPIError
@@ -11,6 +12,7 @@ from pragmatic_ddd_sqlalchemy.backends.interfaces.transactions import (
     ITransactionRules,
 )
 from pragmatic_ddd_sqlalchemy.backends.mysql.errors import number_of
+from pragmatic_ddd_sqlalchemy.backends.mysql.session_settings import IN_TRANSACTION
 from pragmatic_ddd_sqlalchemy.backends.mysql.snapshot_isolation import without_snapshot_conflicts
 from pragmatic_ddd_sqlalchemy.primitives.sql import COMMENTS
 
@@ -33,6 +35,12 @@ class MySqlTransactionRules(ITransactionRules):
     locks_beyond_snapshot = True
     foreign_keys_block_updates = True
     commit_statements = _COMMIT
+    drivers_without_reset = ("pymysql", "aiomysql")  # the others do not reveal a query
+
+    def is_known_idle(self, connection: sa.PoolProxiedConnection) -> bool:
+        driver: Any = connection.driver_connection
+        # A query has no insert id, and the drivers do not read the flags that follow its rows.
+        return driver.insert_id() is not None and not driver.server_status & IN_TRANSACTION
 
     def prefer_read_committed(self, connection: sa.Connection) -> bool:
         if chosen_isolation_level(connection):

@@ -5,6 +5,7 @@
     OutboxWriter.write         lists the steps: flush, check, encode and insert
     COMMIT                     guarded by ``lost_events/connection_commits.py``
     FrameStack.note_commit     removes the stored events from their aggregates
+    skip_resets                on MySQL, omits the ROLLBACK after a command or a handler
     OutboxWriter.finish        announces the rows to the eager publisher, whose threads send them
 
 A new check of aggregates or events belongs in ``OutboxWriter.write``. A unit of work delays
