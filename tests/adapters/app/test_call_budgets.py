@@ -1,9 +1,12 @@
-"""Bounds the Python calls and the SQL statements in each of an event's three transactions.
+"""Bounds the Python calls and the SQL statements in each step of an event's path.
 
 A started service runs in a new interpreter, which has no listeners, log handlers or tracer
 providers of other tests. Each step is counted on its own thread, so polls do not count.
+
+On MariaDB, the service has a broker, and the statements are all round trips, including COMMIT.
 """
 
+import functools
 import json
 from typing import NamedTuple
 
@@ -24,6 +27,14 @@ _BUDGETS = {
         "command": Budget(calls=1523, statements=3),
         "delivery": Budget(calls=756, statements=1),
         "handler": Budget(calls=1216, statements=2),
+    },
+    "mariadb": {
+        "command": Budget(calls=1650, statements=4),
+        "claim": Budget(calls=350, statements=1),
+        "send": Budget(calls=67, statements=0),
+        "delivery": Budget(calls=925, statements=5),
+        "handler": Budget(calls=1303, statements=3),
+        "release": Budget(calls=617, statements=2),
     },
     "sqlite": {
         "command": Budget(calls=1401, statements=4),
@@ -46,31 +57,34 @@ _TOO_LITTLE = (
     "work. If it does and the step has become cheaper, lower the budget."
 )
 
-
-@pytest.fixture(
-    scope="module",
-    params=[
-        pytest.param("sqlite", marks=pytest.mark.extended),
-        pytest.param("postgresql", marks=pytest.mark.service("postgresql")),
-    ],
-)
-def database_name(request):
-    return request.param
+_MARKS = {
+    "postgresql": pytest.mark.service("postgresql"),
+    "mariadb": pytest.mark.service("mariadb"),
+    "sqlite": pytest.mark.extended,
+}
+_CASES = [
+    pytest.param(name, step, marks=_MARKS[name]) for name in _BUDGETS for step in _BUDGETS[name]
+]
 
 
 @pytest.fixture(scope="module")
-def samples(database_name, tmp_path_factory):
-    with own_database(database_name, tmp_path_factory.mktemp("budgets")) as url:
-        done = run_program("tests.adapters.app.programs.call_budgets:print_samples", url, _EVENTS)
-    assert done.returncode == 0, done.stderr
-    return json.loads(done.stdout)
+def samples_of(tmp_path_factory):
+    @functools.cache
+    def measure(database_name):
+        program = "tests.adapters.app.programs.call_budgets:print_samples"
+        with own_database(database_name, tmp_path_factory.mktemp("budgets")) as url:
+            done = run_program(program, url, _EVENTS)
+        assert done.returncode == 0, done.stderr
+        return json.loads(done.stdout)
+
+    return measure
 
 
-@pytest.mark.parametrize("step", ["command", "delivery", "handler"])
-def test_each_step_of_an_event_stays_within_its_budget(database_name, samples, step):
-    """The steps are ``app.execute``, storing the event's delivery, and a call of its handler."""
+@pytest.mark.parametrize(("database_name", "step"), _CASES)
+def test_each_step_of_an_event_stays_within_its_budget(database_name, samples_of, step):
+    """The program names the method that each step stands for."""
     budget = _BUDGETS[database_name][step]
-    ranked = sorted(samples[step], key=lambda sample: sample["calls"])
+    ranked = sorted(samples_of(database_name)[step], key=lambda sample: sample["calls"])
     # On a stalled machine, the relay may send an event instead of the eager publisher.
     assert len(ranked) >= _EVENTS // 2, f"{len(ranked)} samples of {_EVENTS} events. {_TOO_LITTLE}"
 

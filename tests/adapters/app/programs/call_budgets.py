@@ -10,12 +10,29 @@ from sqlalchemy import orm
 
 from pragmatic_ddd import AggregateRoot, DomainEvent, IUnitOfWork
 from pragmatic_ddd.application.durable.processing import DeliveryProcessor
-from pragmatic_ddd.application.outbox.eager.publisher import EagerWorker
+from pragmatic_ddd.application.outbox.eager.publisher import Coordinator, EagerWorker
 from pragmatic_ddd_app import Application, Versioned
+from pragmatic_ddd_app.runtime.own_work import OwnWork
+from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
+from tests.support.custom_broker import custom_broker
 from tests.support.waiting import eventually
 
 # The names are the same in psycopg, where they are Python functions, and in sqlite3.
 _STATEMENT_METHODS = {"Cursor.execute", "Cursor.executemany"}
+# PyMySQL sends everything through this method, so each round trip counts, also COMMIT and ROLLBACK.
+_ROUND_TRIP_METHODS = {"Connection._execute_command"}
+
+_STEPS = {
+    "command": (Application, "execute"),
+    "delivery": (EagerWorker, "_send"),
+    "handler": (DeliveryProcessor, "process"),
+}
+_STEPS_WITH_BROKER = _STEPS | {
+    "claim": (Coordinator, "_claim_rows"),
+    "send": (EagerWorker, "_send"),
+    "delivery": (OwnWork, "_store_and_mark"),
+    "release": (SqlAlchemyDeliveryStore, "release"),
+}
 
 
 class Base(orm.DeclarativeBase):
@@ -46,7 +63,7 @@ def pay_order(order_id: int, work: IUnitOfWork) -> None:
     work.get(Order, order_id).pay(10)
 
 
-def profiled(method, samples):
+def profiled(method, samples, counted):
     """Wrap a method, so that each call adds a sample of its work on its own thread.
 
     Unlike ``count_calls``, it omits C functions, and keeps the counts of modules apart.
@@ -60,9 +77,9 @@ def profiled(method, samples):
             nonlocal statements
             if event == "call":
                 calls[frame.f_globals.get("__name__", frame.f_code.co_filename)] += 1
-                if frame.f_code.co_qualname in _STATEMENT_METHODS:
+                if frame.f_code.co_qualname in counted:
                     statements += 1
-            elif event == "c_call" and function.__qualname__ in _STATEMENT_METHODS:
+            elif event == "c_call" and function.__qualname__ in counted:
                 statements += 1
 
         sys.setprofile(note)
@@ -77,13 +94,21 @@ def profiled(method, samples):
 
 def print_samples(url, events):
     """Pass events through a service one at a time, and print the samples of each step as JSON."""
-    samples = {"command": [], "delivery": [], "handler": []}
-    Application.execute = profiled(Application.execute, samples["command"])
-    EagerWorker._send = profiled(EagerWorker._send, samples["delivery"])
-    DeliveryProcessor.process = profiled(DeliveryProcessor.process, samples["handler"])
-
     engine = sa.create_engine(url)
-    app = Application.service("budgets", engine, metadata=Base.metadata, events=[Paid])
+    has_broker = engine.driver == "pymysql"
+    samples = {}
+    counted = _ROUND_TRIP_METHODS if has_broker else _STATEMENT_METHODS
+    for step, (owner, name) in (_STEPS_WITH_BROKER if has_broker else _STEPS).items():
+        samples[step] = []
+        setattr(owner, name, profiled(getattr(owner, name), samples[step], counted))
+
+    app = Application.service(
+        "budgets",
+        engine,
+        metadata=Base.metadata,
+        events=[Paid],
+        event_manager=custom_broker("budgets") if has_broker else None,
+    )
     handled = []
 
     @app.subscriber("receipts")
