@@ -23,7 +23,7 @@ from pragmatic_ddd_cli.terminal import (
     progress_bar,
 )
 from pragmatic_ddd_sqlalchemy.operations import ReadModelPhase, RebuildPlan
-from pragmatic_ddd_sqlalchemy.operations.subscriber_status import SERVED_WITHIN
+from pragmatic_ddd_sqlalchemy.operations.heartbeats import SERVED_WITHIN
 from pragmatic_ddd_sqlalchemy.read_models.review import describe_rows, describe_start
 
 _POLL_SECONDS = 0.2

@@ -12,10 +12,12 @@ import sqlalchemy as sa
 from pragmatic_ddd.ports.deliveries import DeliveryStatus, Registration, SubscriberBacklog
 from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import SubscriptionRows
 from pragmatic_ddd_sqlalchemy.durable.rows import StoredTime
+from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables, read_model_table
 from pragmatic_ddd_sqlalchemy.primitives.sql import as_rows
 from pragmatic_ddd_sqlalchemy.read_models.definition import ReadModel
 from pragmatic_ddd_sqlalchemy.read_models.history import is_late_start
 from pragmatic_ddd_sqlalchemy.rows import utc
+from pragmatic_ddd_sqlalchemy.statements.table_access import if_readable
 from pragmatic_ddd_sqlalchemy.statements.table_sql import database_time
 
 _STALLED_AFTER = dt.timedelta(minutes=5)
@@ -112,6 +114,11 @@ class ReadModelStatus:
             paused=backlog.paused and not self.is_loading,
             oldest_pending_age=min(backlog.oldest_pending_age, self.since_progress),
         )
+
+
+def find_read_model_table(tables: DurableTables, connection: sa.Connection) -> sa.Table | None:
+    """Return that optional table, unless it is missing or only another service may read it."""
+    return if_readable(read_model_table(sa.MetaData(), tables.subscriptions.schema), connection)
 
 
 def read_statuses(

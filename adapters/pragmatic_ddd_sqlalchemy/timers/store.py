@@ -40,6 +40,8 @@ from pragmatic_ddd_sqlalchemy.timers.scheduled_jobs import (
     with_distinct_keys,
 )
 
+OVERDUE_AFTER = dt.timedelta(minutes=1)
+
 OnApplied = Callable[[sa.Connection, Sequence[TimerChange]], None]
 
 MAX_RETRY_DELAY = dt.timedelta(minutes=1)

@@ -5,7 +5,7 @@ import socket
 import pytest
 
 from pragmatic_ddd.errors import ConfigurationError
-from pragmatic_ddd_app.runtime import health
+from pragmatic_ddd_app.runtime.health_server import health_server
 from pragmatic_ddd_cli.advice import with_command_line_fix
 from tests.adapters.cli.test_commands import cli, module, pytestmark, store
 
@@ -40,7 +40,7 @@ def test_a_fix_that_has_no_option_is_left_out(cli):
 
 def test_a_busy_health_port_names_the_options():
     with socket.create_server(("127.0.0.1", 0)) as taken:
-        serving = health.health_server("127.0.0.1", taken.getsockname()[1], print)
+        serving = health_server("127.0.0.1", taken.getsockname()[1], print)
         with pytest.raises(ConfigurationError) as raised, serving:
             pass
 

@@ -11,7 +11,7 @@ import sqlalchemy as sa
 from pragmatic_ddd.ports.deliveries import Registration
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, delivered, failed
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_table
-from pragmatic_ddd_sqlalchemy.operations.subscriber_status import SERVED_WITHIN
+from pragmatic_ddd_sqlalchemy.operations.heartbeats import SERVED_WITHIN
 from tests.support.durable.service import (
     HOUR,
     TABLES,

@@ -9,6 +9,7 @@ import typing
 _DEFERRING_PACKAGES = (
     "pragmatic_ddd.application.consumer",
     "pragmatic_ddd_app",
+    "pragmatic_ddd_local",
     "pragmatic_ddd_sqlalchemy",
     "pragmatic_ddd_sqlalchemy.operations",
 )
@@ -89,10 +90,11 @@ def handle_a_job_and_an_event(url):
 
     assert handled
     assert _own_modules() == loaded, _own_modules() - loaded
-    assert len(loaded) <= 657, len(loaded)
-    unused = ("mysql.backend", "postgresql.backend", "doctor.checks", "job_operations", ".timeline")
+    assert len(loaded) <= 614, len(loaded)
+    unused = ("mysql.backend", "postgresql.backend", "doctor.checks", "_operations", ".timeline")
     assert not [name for name in loaded if name.endswith(unused)]
-    for method in (Application.run_checks, Application.jobs.func):
+    assert "http.server" not in sys.modules
+    for method in (Application.run_checks, Application.jobs.func, Application.timers.func):
         assert typing.get_type_hints(method)
 
 

@@ -8,9 +8,9 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.application.diagnosis import Note, Problem, RunningState, counted, warning
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
+from pragmatic_ddd_sqlalchemy.operations.heartbeats import SERVED_WITHIN
 from pragmatic_ddd_sqlalchemy.operations.stalls import STALLED_AFTER
 from pragmatic_ddd_sqlalchemy.operations.subscriber_status import (
-    SERVED_WITHIN,
     SubscriberStatus,
     subscriber_statuses,
 )

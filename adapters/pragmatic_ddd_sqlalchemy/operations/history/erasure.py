@@ -28,9 +28,8 @@ from pragmatic_ddd_sqlalchemy.operations.history.aggregate_rows import (
     FoundEvent,
     in_parts,
 )
-from pragmatic_ddd_sqlalchemy.operations.subscriber_status import find_read_model_table
 from pragmatic_ddd_sqlalchemy.operations.timer_operations import TimerOperations
-from pragmatic_ddd_sqlalchemy.read_models.states import wait_for_batches
+from pragmatic_ddd_sqlalchemy.read_models.states import find_read_model_table, wait_for_batches
 from pragmatic_ddd_sqlalchemy.rows import utc
 from pragmatic_ddd_sqlalchemy.statements.table_sql import database_time
 from pragmatic_ddd_sqlalchemy.tables import ERASED, UNCONFIRMED_AT

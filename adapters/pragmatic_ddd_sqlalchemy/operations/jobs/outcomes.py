@@ -16,7 +16,7 @@ from pragmatic_ddd_sqlalchemy.operations.history.aggregate_rows import in_parts
 from pragmatic_ddd_sqlalchemy.operations.jobs.fields import document_of, user_fields
 from pragmatic_ddd_sqlalchemy.operations.jobs.names import DeclaredNames
 from pragmatic_ddd_sqlalchemy.operations.jobs.views import JobView, Outcome, SubscriberOutcome
-from pragmatic_ddd_sqlalchemy.operations.subscriber_status import find_read_model_table
+from pragmatic_ddd_sqlalchemy.read_models.states import find_read_model_table
 from pragmatic_ddd_sqlalchemy.rows import utc
 from pragmatic_ddd_sqlalchemy.statements.table_sql import database_time
 from pragmatic_ddd_sqlalchemy.tables import UNCONFIRMED_AT

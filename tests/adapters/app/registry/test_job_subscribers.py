@@ -11,7 +11,7 @@ from sqlalchemy import orm
 from pragmatic_ddd.errors import ConfigurationError, SubscriptionError
 from pragmatic_ddd_app import Job, Router, enqueue
 from pragmatic_ddd_sqlalchemy.durable.group import Group
-from pragmatic_ddd_sqlalchemy.operations.subscriber_status import SERVED_WITHIN
+from pragmatic_ddd_sqlalchemy.operations.heartbeats import SERVED_WITHIN
 from tests.adapters.app.test_jobs import Write, commit, writing_router
 from tests.support.custom_broker import CustomBroker, custom_broker
 from tests.support.durable.service import (

@@ -9,7 +9,7 @@ import attrs
 
 from pragmatic_ddd.application.durable.config import MAX_BATCH_SIZE
 from pragmatic_ddd_sqlalchemy.durable import claim_tokens
-from pragmatic_ddd_sqlalchemy.operations.subscriber_status import SERVED_WITHIN
+from pragmatic_ddd_sqlalchemy.operations.heartbeats import SERVED_WITHIN
 from pragmatic_ddd_sqlalchemy.tables import MAX_TOKEN_LENGTH
 from tests.adapters.sqlalchemy.operations.shop import DEAD
 from tests.support.console_visitor import text_of, visitor_of
