@@ -1,4 +1,4 @@
-"""The ways in which a handler's call can end. ``processing`` turns each into a ``StepOutcome``."""
+"""The ways in which a handler's call can end."""
 
 import enum
 
@@ -7,14 +7,11 @@ import attrs
 from pragmatic_ddd.application.durable.transaction_record import TransactionResult
 
 
-@attrs.frozen
-class Committed:
-    """The handler has succeeded, and its transaction has marked the deliveries as DONE."""
+class Succeeded(enum.Enum):
+    """The handler has succeeded, or its condition was false."""
 
-
-@attrs.frozen
-class Returned:
-    """The handler has succeeded, or its condition was false. The deliveries are not marked yet."""
+    MARKED = enum.auto()  # its transaction has marked the deliveries as DONE
+    UNMARKED = enum.auto()
 
 
 @attrs.frozen
@@ -46,6 +43,7 @@ class Failed:
         is_own_failure: False if an outage, a shutdown or a cancellation has ended the call. A
             timeout is its own failure, unless the shutdown has stopped waiting.
         handler_package: The top-level package of the user's function, if that was called.
+        seconds: How long the call took, without the wait for a rate limit.
         is_still_running: Whether the handler was abandoned after a timeout.
     """
 
@@ -54,14 +52,8 @@ class Failed:
     early_commit: EarlyCommit
     is_own_failure: bool
     handler_package: str
+    seconds: float
     is_still_running: bool = False
 
 
-type CallResult = Committed | Returned | Throttled | Skipped | Failed
-
-
-def is_interrupted(result: CallResult) -> bool:
-    """Return whether a call was ended before it could succeed or fail by itself."""
-    if isinstance(result, Failed):
-        return not result.is_own_failure
-    return isinstance(result, Skipped)
+type CallResult = Succeeded | Throttled | Skipped | Failed

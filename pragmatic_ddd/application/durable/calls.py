@@ -39,6 +39,9 @@ class HandlerCall:
     Attributes:
         clock: Measures its timeout.
         subscriber: The subscriber's name.
+        created_at: The monotonic time of its creation.
+        started_at: The same, but after any wait for the rate limit.
+        has_reached_handler: Whether its condition and the rate limit have let it pass.
         uses_loop: Whether it runs on the event loop, at least in part.
         on_connection_refused: Called each time that it is refused a connection and keeps waiting.
         tasks: How to cancel each task in which it runs, other than those that the handler creates.
@@ -62,6 +65,9 @@ class HandlerCall:
         self._lock = threading.RLock()
         self.clock = CallClock(timeout, self._lock)
         self.subscriber = subscriber
+        self.created_at = time.monotonic()
+        self.started_at = self.created_at
+        self.has_reached_handler = False
         self.uses_loop = uses_loop
         self.on_connection_refused = on_connection_refused
         self.tasks: dict[object, Callback] = {}

@@ -7,6 +7,8 @@ import attrs
 
 from pragmatic_ddd.ports.deliveries import ClaimedDelivery, ClaimedQueue, DeliveryResult
 
+type EarlierEnds = Mapping[ClaimedQueue, int]
+
 
 class Item(NamedTuple):
     """A delivery in a batch, which has each queue's next deliveries in order."""
@@ -35,7 +37,7 @@ class Failure:
 
 @attrs.frozen(kw_only=True)
 class StepOutcome:
-    """The result of one step of an attempt. A delivery that it does not list keeps waiting.
+    """The result of a step that has failed. A delivery that it does not list keeps waiting.
 
     Attributes:
         finished: The deliveries that are stored as DONE.
@@ -44,9 +46,7 @@ class StepOutcome:
         lost: Those whose queue another process has taken over.
         to_split: A failed batch, whose halves are attempted next.
         pause: The next probe, if the subscriber is to be paused.
-        is_throttled: Whether the rate limit allows no more calls during this claim.
         still_running: Those whose abandoned handler keeps their queues claimed.
-        previous_interrupted_ends: Undoes ``count_as_interrupted``, if the call was not interrupted.
     """
 
     finished: Sequence[Item] = ()
@@ -55,16 +55,11 @@ class StepOutcome:
     lost: Sequence[Item] = ()
     to_split: Sequence[Item] = ()
     pause: DeliveryResult | None = None
-    is_throttled: bool = False
     still_running: Sequence[Item] = ()
-    previous_interrupted_ends: Mapping[ClaimedQueue, int] = attrs.field(factory=dict)
 
     def apply_to_queues(self) -> None:
         """Note the progress, which the scheduler stores when it releases the queues."""
-        for queue, end in self.previous_interrupted_ends.items():
-            queue.interrupted_end = end
-        for item in self.finished:
-            item.queue.finished += 1
+        count_as_finished(self.finished)
         for item in self.unmarked:
             item.queue.unmarked += 1
         for failure in self.failures:
@@ -75,7 +70,13 @@ class StepOutcome:
             item.queue.deadline = 0.0  # no handler starts, and the lease is not renewed
 
 
-def count_as_interrupted(batch: Collection[Item]) -> dict[ClaimedQueue, int]:
+def count_as_finished(batch: Sequence[Item]) -> None:
+    """Note that deliveries are stored as DONE."""
+    for item in batch:
+        item.queue.finished += 1
+
+
+def count_as_interrupted(batch: Collection[Item]) -> EarlierEnds:
     """Count a call as interrupted before it starts, and return the values that undo this.
 
     An interrupted call may never report an outcome. For example, an operator skips a hung handler,
@@ -88,6 +89,12 @@ def count_as_interrupted(batch: Collection[Item]) -> dict[ClaimedQueue, int]:
         ends[queue] = ends.get(queue, queue.finished) + 1
         queue.interrupted_end = max(queue.interrupted_end, ends[queue])
     return earlier_ends
+
+
+def count_as_uninterrupted(earlier_ends: EarlierEnds) -> None:
+    """Undo ``count_as_interrupted`` for a call that has succeeded or failed by itself."""
+    for queue, end in earlier_ends.items():
+        queue.interrupted_end = end
 
 
 def first_of_each_queue(batch: Sequence[Item]) -> list[Item]:

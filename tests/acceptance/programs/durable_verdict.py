@@ -4,7 +4,7 @@ import runpy
 import secrets
 import sys
 
-from pragmatic_ddd.application.durable.call_results import Committed, Returned
+from pragmatic_ddd.application.durable.call_results import Succeeded
 from pragmatic_ddd.application.durable.processing import _Attempt
 from pragmatic_ddd_sqlalchemy.deliveries import appending
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore as Store
@@ -20,9 +20,9 @@ def lost(folder):
 
 
 def applied_twice(folder):
-    outcome_of = _Attempt._outcome_of
-    _Attempt._outcome_of = lambda self, result, batch: outcome_of(
-        self, Returned() if result == Committed() else result, batch
+    record_success = _Attempt._record_success
+    _Attempt._record_success = lambda self, call, events, earlier_ends, _: record_success(
+        self, call, events, earlier_ends, Succeeded.UNMARKED
     )
     Store.complete_in = lambda *_: None
     Store.complete = lambda self, claimed: self._write(

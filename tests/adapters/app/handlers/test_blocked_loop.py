@@ -84,7 +84,7 @@ def test_the_clock_of_a_neighbour_stops(app, database, wake):
 
 
 def test_a_call_that_waits_to_start_uses_none_of_its_timeout(app, database, wake, monkeypatch):
-    new_call = HandlerCaller._new_call
+    new_call = HandlerCaller.new_call
     calls = []
 
     def block_the_loop_before_the_call_starts(caller):
@@ -92,7 +92,7 @@ def test_a_call_that_waits_to_start_uses_none_of_its_timeout(app, database, wake
         calls.append(new_call(caller))
         return calls[-1]
 
-    monkeypatch.setattr(HandlerCaller, "_new_call", block_the_loop_before_the_call_starts)
+    monkeypatch.setattr(HandlerCaller, "new_call", block_the_loop_before_the_call_starts)
 
     @app.subscriber("notify", timeout=HOUR, retry=ONCE)
     async def notify(event: Echo):

@@ -20,7 +20,6 @@ from pragmatic_ddd.application.durable import (
     late_calls,
     loop_watch,
     monitor,
-    processing,
     scheduler,
     supervision,
 )
@@ -73,10 +72,6 @@ def _replace_clocks(monkeypatch, simulation):
     monkeypatch.setattr(monitor, "PeriodicTask", task)
     poll_interval = functools.partial(PollInterval, monotonic=simulation.monotonic)
     monkeypatch.setattr(claim_timetable, "PollInterval", poll_interval)
-    attempt = processing._Attempt
-    monkeypatch.setattr(
-        processing, "_Attempt", lambda *parts: attempt(*parts, began_at=simulation.now)
-    )
     probe = loop_watch._Probe
     monkeypatch.setattr(loop_watch, "_Probe", lambda: probe(sent_at=simulation.now))
 
