@@ -23,7 +23,7 @@ from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.tables import outbox_table
 from pragmatic_ddd_sqlalchemy.unit_of_work import SqlAlchemyUnitsOfWork
 from tests.support import servers
-from tests.support.databases import create_in_shared_database, drop_own_tables
+from tests.support.shared_tables import create_in_shared_database, drop_own_tables
 
 # Test runs that share a server do not share tables.
 _PREFIX = f"c{uuid.uuid4().hex[:8]}"

@@ -5,7 +5,7 @@ import functools
 import os
 import secrets
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 
 import attrs
@@ -19,10 +19,10 @@ from pragmatic_ddd_sqlalchemy import (
     outbox_table,
 )
 from tests.support import servers
+from tests.support.shared_tables import create_in_shared_database, drop_own_tables
 
 READ_COMMITTED = "READ COMMITTED"
 
-_DESTINATIONS = "outbox_destination"
 _TIMES = ("due_at", "claimed_at", "created_at", "sent_at")
 _SHIFTED = {
     "postgresql": "{column} - make_interval(secs => CAST(:seconds AS float))",
@@ -141,21 +141,6 @@ def age_rows(
     name = connection.dialect.identifier_preparer.format_table(table)
     update = sa.text(f"UPDATE {name} SET {changes}")
     connection.execute(update, {"seconds": duration.total_seconds()})
-
-
-def create_in_shared_database(metadata: sa.MetaData, engine: sa.Engine) -> None:
-    """Create the tables, although another test run may be creating that of the destinations."""
-    for table in metadata.tables.values():
-        if table.name == _DESTINATIONS:
-            with suppress(sa.exc.DBAPIError):  # create_all repeats any other error
-                table.create(engine, checkfirst=True)
-    metadata.create_all(engine)
-
-
-def drop_own_tables(metadata: sa.MetaData, engine: sa.Engine) -> None:
-    """Drop the tables, except that of the destinations, which all outboxes of a database share."""
-    own = [table for table in metadata.tables.values() if table.name != _DESTINATIONS]
-    metadata.drop_all(engine, own)
 
 
 @attrs.frozen

@@ -13,7 +13,7 @@ import sqlalchemy as sa
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, create_sqlite_engine, outbox_table
 from tests.support import servers
 from tests.support.costs.orders import order_table
-from tests.support.databases import create_in_shared_database, drop_own_tables
+from tests.support.shared_tables import create_in_shared_database, drop_own_tables
 
 DATABASES = ("postgresql", "mariadb", "sqlite")
 

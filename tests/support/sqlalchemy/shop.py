@@ -19,7 +19,7 @@ from pragmatic_ddd_sqlalchemy.connections.engine import create_sqlite_engine
 from pragmatic_ddd_sqlalchemy.outbox import SqlAlchemyOutbox
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from tests.support import servers
-from tests.support.databases import create_in_shared_database, drop_own_tables
+from tests.support.shared_tables import create_in_shared_database, drop_own_tables
 from tests.support.sqlalchemy.models import Order, metadata, order_table, outbox_message
 
 

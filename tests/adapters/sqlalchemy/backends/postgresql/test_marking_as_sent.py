@@ -21,7 +21,6 @@ from pragmatic_ddd_local import CountingMetrics
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_archive_table, outbox_table
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
-from tests.support.databases import drop_own_tables
 from tests.support.durable.service import (
     HOUR,
     PATIENCE,
@@ -37,6 +36,7 @@ from tests.support.durable.service import (
 )
 from tests.support.durable.store_steps import SHIP, claim, events, labels
 from tests.support.durable.workflow import Parcel
+from tests.support.shared_tables import drop_own_tables
 from tests.support.sqlalchemy.statements import statements_of
 from tests.support.waiting import eventually
 

@@ -10,10 +10,10 @@ from pragmatic_ddd_sqlalchemy import outbox_table
 from pragmatic_ddd_sqlalchemy.backends.postgresql import autovacuum
 from tests.adapters.sqlalchemy.operations.shop import Shop
 from tests.services.disposable import disposable
-from tests.support.databases import drop_own_tables
 from tests.support.durable.service import Step, an_app, on_postgresql, rows
 from tests.support.durable.store_steps import claim
 from tests.support.script import ROOT
+from tests.support.shared_tables import drop_own_tables
 from tests.support.waiting import eventually
 
 ROWS = 40_000
