@@ -19,7 +19,7 @@ class Senders:
     """What one start has launched, and its process. A forked child has none of the threads.
 
     Attributes:
-        are_elsewhere: Whether this start leaves all sending to other processes.
+        are_elsewhere: Whether the roles or the grants leave all sending to other processes.
     """
 
     relay: OutboxRelay | None = None

@@ -329,7 +329,6 @@ def test_idle_connections_that_went_silent_block_neither_relay_nor_shutdown(driv
     with TcpGate((observer.url.host, observer.url.port)) as gate:
         engine = create_async_engine(observer.url.set(drivername=driver, port=gate.port))
         app, writer = an_app(engine, settings={"outbox.store-timeout": "2s"}), an_app(observer)
-        app.subscriber("mail", event_type=Paid)(lambda _: None)
 
         def hold_two_connections(own):
             with own.connect(), own.connect():

@@ -272,7 +272,6 @@ def test_a_failure_is_named_by_its_class_only_and_the_retry_stays_in_the_trace(e
 
 def test_a_provider_may_be_set_after_the_start(engine, local_traces, monkeypatch):
     app = an_app(engine)
-    app.subscriber("packing", event_type=Paid)(lambda _: None)
     with app:
         with local_traces.request():
             pay(app, 1)

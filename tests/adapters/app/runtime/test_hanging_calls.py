@@ -210,9 +210,7 @@ def test_the_exit_does_not_wait_again_for_a_relay_that_hangs(new_engine, monkeyp
             is_hanging.set()
             may_connect.wait(60)
 
-    app = an_app(engine)
-    app.subscriber("ship", event_type=Step)(lambda _: None)
-    with app:
+    with an_app(engine) as app:
         try:
             assert is_hanging.wait(20)
             assert not app._lifecycle.runtime.relay.shutdown(loop._SHUTDOWN_TIMEOUT)
