@@ -10,7 +10,7 @@ from typing import Final
 MASK: Final = "***"
 
 # A user without a password may be a token.
-_LONE_USER = re.compile(r"(?<=://)[^\s:/?#]+(?=:?@)")
+_LONE_USER = re.compile(r"(?<=://)[^\s:/]+(?=:?@)")
 # It takes the rest of the word even without an @, so that no text is searched twice.
 _URL_PASSWORD = re.compile(r"(://[^\s:/]*:)(?:\S*(@))?(\S*)")
 _NAMED_PASSWORD = re.compile(

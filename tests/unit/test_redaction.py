@@ -54,6 +54,7 @@ class BrokenError(Exception):
         pytest.param(f"mysql://ann:{'x' * 5000}@host", "mysql://ann:***@host", id="long"),
         ("UID=ann;PWD={x 1};", "UID=ann;PWD=***"),
         ("https://x1@host/1", "https://***@host/1"),
+        ("https://x1#x2@host/1", "https://***@host/1"),
         ("host=db password='x 1' user=ann", "host=db password=*** user=ann"),
         (
             'violates "one"\nDETAIL:  Key (a, b)=(x1, x2) already exists.; advice',
