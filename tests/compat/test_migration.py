@@ -24,13 +24,13 @@ from pragmatic_ddd_sqlalchemy import define_tables, outbox_destination_table, va
 from pragmatic_ddd_sqlalchemy.migrations import upgrade_to_format_10
 from pragmatic_ddd_sqlalchemy.operations import subscriber_operations
 from pragmatic_ddd_sqlalchemy.table_catalog import all_tables
-from tests.adapters.app.runtime.destination.hand_wired import HandWiredProgram
 from tests.compat.application import ACCOUNTS, billing_service
 from tests.compat.database import restored
 from tests.compat.sample import Billed, released
 from tests.compat.workflow import Base, Dunning, Workflow
 from tests.support.databases import EVERY_DATABASE, user_with
 from tests.support.durable.service import Step, publish
+from tests.support.hand_wired import HandWiredProgram
 from tests.support.waiting import eventually
 
 _FORMAT_9 = "1.0.0rc2"

@@ -29,7 +29,8 @@ def test_the_previous_release_stores_a_scripts_event_for_a_new_subscriber(
     script, new_engine, database
 ):
     previous = an_app(new_engine())
-    previous.subscriber("existing", event_type=Step)(lambda _: None)
+    for app in (previous, script):
+        app.subscriber("existing", event_type=Step)(lambda _: None)
 
     with previous:
         publish(script, "a1")

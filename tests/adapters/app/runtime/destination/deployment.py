@@ -12,10 +12,10 @@ from pragmatic_ddd_local import InMemoryEventManager
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_redis import RedisConfig, RedisStreamsEventManager
 from pragmatic_ddd_sqlalchemy.tables import outbox_message
-from tests.adapters.app.runtime.destination.hand_wired import HandWiredProgram
 from tests.support import servers
 from tests.support.brokers.topics import only
 from tests.support.durable.service import Step, publish, rows
+from tests.support.hand_wired import HandWiredProgram
 from tests.support.waiting import eventually
 
 with_redis = pytest.mark.service("redis")
