@@ -94,7 +94,8 @@ def remove(
     `group`, `name` and `event_type`.
 
     If no subscriber of a consumed topic remains, the service forgets its position there, so the
-    `start` of a later subscriber applies.
+    `start` of a later subscriber applies. Removing only one of a subscriber's handlers keeps the
+    position.
 
     `remove` is a bulk change that counts the unfinished events. Later events and dependent
     subscribers run without them. The command exits with 1 if a process has served the subscription

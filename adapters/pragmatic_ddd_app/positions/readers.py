@@ -21,7 +21,7 @@ def topic_readers(subscriptions: Subscriptions) -> dict[str, set[Reader]]:
 
 
 def starts_in_retired(
-    retired: Mapping[str, Collection[str]],
+    retired: Mapping[str, set[Reader]],
     starts: Mapping[str, Start | None],
     readers: Mapping[str, Collection[Reader]],
 ) -> dict[str, Start | None]:
@@ -31,7 +31,7 @@ def starts_in_retired(
     repeat its effects, and without a ``start`` the rollback would fail. It therefore starts now.
     """
     return {
-        topic: "now" if any(name in retired[topic] for name, _ in readers[topic]) else start
+        topic: start if retired[topic].isdisjoint(readers[topic]) else "now"
         for topic, start in starts.items()
         if topic in retired
     }

@@ -10,6 +10,7 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd.ports.positions import Checkpoint, Cursor, Position
+from pragmatic_ddd_sqlalchemy.deliveries.removals import Removals
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables, position_table
 from pragmatic_ddd_sqlalchemy.rows import truncated
 from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
@@ -47,6 +48,7 @@ class PositionRows:
     def __init__(self, tables: DurableTables, group: str) -> None:
         self.table = position_table(tables.deliveries.metadata, tables.deliveries.schema)
         self.group = group
+        self._removals = Removals(tables, group)
         columns = self.table.c
         self._of_group = columns.consumer_group == group
         continues_cursor = sa.and_(
@@ -76,11 +78,12 @@ class PositionRows:
                 partitions[row.partition_name] = StoredPosition(position, row.epoch, row.gap, first)
         return dict(topics)
 
-    def retired(self, connection: sa.Connection) -> dict[str, set[str]]:
-        """Return the topics that have lost their last subscriber, each with its former ones."""
-        query = sa.select(self.table).where(self._of_group, self.table.c.readers == NO_READERS)
+    def retired(self, connection: sa.Connection) -> dict[str, set[Reader]]:
+        """Return the topics without a subscriber, each with what a rollback may bring back."""
+        columns = self.table.c
+        query = sa.select(columns.topic).where(self._of_group, columns.readers == NO_READERS)
         return {
-            row.topic: set(json.loads(row.removed_subscribers)) for row in connection.execute(query)
+            topic: self._removals.recent(connection) for topic in connection.scalars(query).all()
         }
 
     def add_topic(
@@ -120,7 +123,6 @@ class PositionRows:
     def remove_reader(
         self,
         connection: sa.Connection,
-        subscriber: str,
         event_types: Collection[str],
         remaining: Collection[Reader],
     ) -> None:
@@ -131,7 +133,6 @@ class PositionRows:
 
         Args:
             connection: The transaction that has deleted the subscriptions.
-            subscriber: Their subscriber.
             event_types: Their event names.
             remaining: The group's other subscriptions.
         """
@@ -143,13 +144,7 @@ class PositionRows:
             row = connection.execute(lock).one()
             names = {name for _, name in _readers_in(row)}
             readers = {(other, name) for other, name in remaining if name in names}
-            removed = {subscriber, *json.loads(row.removed_subscribers or "[]")}
-            self._update_topic(
-                connection,
-                row.topic,
-                readers=_as_json(readers),
-                removed_subscribers=_as_json(removed),
-            )
+            self._update_topic(connection, row.topic, readers=_as_json(readers))
             if not readers:
                 connection.execute(sa.delete(self.table).where(self._partitions_of(row.topic)))
 
@@ -267,7 +262,7 @@ def _readers_in(row: sa.Row[*tuple[Any, ...]]) -> set[Reader]:
     return {(subscriber, name) for subscriber, name in json.loads(row.readers or NO_READERS)}
 
 
-def _as_json(values: Collection[str] | Collection[Reader]) -> str:
+def _as_json(values: Collection[Reader]) -> str:
     return json.dumps(sorted(values))
 
 

@@ -60,7 +60,6 @@ CREATE TABLE durable_position (
     first_message_id VARCHAR(200) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin,
     first_message_ms BIGINT,
     readers LONGTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin,
-    removed_subscribers LONGTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin,
     PRIMARY KEY (consumer_group, topic, partition_name)
 )ENGINE=InnoDB CHARSET=utf8mb4 COLLATE utf8mb4_bin;
 

@@ -60,7 +60,6 @@ CREATE TABLE durable_position (
     first_message_id TEXT,
     first_message_ms BIGINT,
     readers TEXT,
-    removed_subscribers TEXT,
     PRIMARY KEY (consumer_group, topic, partition_name)
 );
 

@@ -4,6 +4,7 @@ import datetime as dt
 
 import pytest
 
+from pragmatic_ddd import DomainEvent
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_app import Router
 from pragmatic_ddd_redis import RedisStreamsEventManager
@@ -15,6 +16,10 @@ from tests.adapters.cli.test_commands import pytestmark as of_cli
 from tests.support.durable.service import Echo, Step, on_every_database
 
 pytestmark = [of_cli, pytest.mark.service("redis")]
+
+
+class Tick(DomainEvent, name="positions.own-tick"):
+    pass
 
 
 @pytest.fixture(autouse=True)
@@ -90,6 +95,40 @@ def test_a_rollback_after_the_removal_starts_now(shop, new_engine, release, remo
     with release("billing", start):
         shop.publish("new")
         wait_for(shop, "a1 new")
+
+
+def test_a_removed_name_with_another_event_is_not_a_rollback(shop, new_engine, release, remove):
+    shop.publish("a1")
+    read(shop, new_engine(), "a1")
+    remove("billing")
+    shop.publish("past", Echo)
+
+    with release("billing", "earliest", Echo):
+        wait_for(shop, "a1 past")
+
+
+@pytest.mark.parametrize("start", [None, "now", "earliest"])
+def test_a_handler_that_moves_to_another_subscriber_keeps_the_position(
+    shop, new_engine, release, call, start
+):
+    def with_own_handler():
+        router = Router()
+        router.subscriber("billing", event_type=Tick)(lambda _: None)
+        return shop.consumer(new_engine(), routers=[router], events=[Tick])
+
+    shop.publish("a1")
+    read(shop, new_engine(), "a1")
+    with with_own_handler():
+        pass
+    command = (
+        f"subscribers remove billing --group {shop.group} --event-type {Step.event_type} --yes"
+    )
+    assert call(command, with_own_handler()).code == 0
+    shop.publish("meanwhile")
+
+    with release("sms", start):
+        shop.publish("new")
+        wait_for(shop, "a1 meanwhile new")
 
 
 @pytest.mark.parametrize("event_type", [Step, Echo])
