@@ -17,6 +17,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from tests.support import servers
+from tests.support.late_calls import join_late_calls
 from tests.tooling import extended
 from tests.tooling.quick import quick_tests
 from tests.tooling.redundant_variants import is_covered_on_mariadb, is_redundant
@@ -27,6 +28,7 @@ _BUILD = _ROOT / "build"
 _GRPC_TESTS = Path(__file__).parent / "adapters" / "rocketmq_grpc"
 _EXTENDED_FOLDERS = {_ROOT / folder for folder in extended.FOLDERS}
 _HAS_GRPC_CLIENT = any(importlib.metadata.distributions(name="rocketmq-python-client"))
+_LATE_CALL_SECONDS = 10
 # Rich, Typer, argparse and Python's tracebacks choose their colours and widths by these.
 _TERMINAL_VARIABLES = (
     "COLORTERM",
@@ -193,6 +195,13 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
         for service in mark.args:
             if not servers.answers(service):
                 _skip_or_fail(service)
+
+
+@pytest.hookimpl(tryfirst=True)  # before the fixtures dispose of their engines
+def pytest_runtest_teardown(item: pytest.Item) -> None:
+    """Let the calls end that the test has released. The fixture ``wake`` releases its own later."""
+    if "wake" not in getattr(item, "fixturenames", ()):
+        join_late_calls(_LATE_CALL_SECONDS)
 
 
 def _skip_or_fail(service: str) -> None:

@@ -17,6 +17,7 @@ from pragmatic_ddd_sqlalchemy.durable.tables import format_table
 from tests.support.databases import own_database
 from tests.support.durable.service import GROUP, HOUR, PATIENCE, TABLES, Base, an_app
 from tests.support.durable.store_steps import SHIP, claim, events, finish
+from tests.support.late_calls import join_late_calls
 
 
 @pytest.fixture(scope="module")
@@ -136,7 +137,4 @@ def wake():
     event = threading.Event()
     yield event
     event.set()
-    # It releases the queue of a late call, and would reconnect an engine that has been disposed.
-    for thread in threading.enumerate():
-        if thread.name == "durable-late-calls":
-            thread.join(PATIENCE.total_seconds())
+    join_late_calls(PATIENCE.total_seconds())
