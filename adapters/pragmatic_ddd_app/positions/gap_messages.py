@@ -29,7 +29,8 @@ def stopped_topic(topic: str, reasons: Sequence[str]) -> str:
 
 def skip_gap(topic: str) -> str:
     """Return the fix for ``stopped_topic``."""
+    # The second command lacks the program's name, or it would be printed with this service's --app.
     return (
         f"to continue, run `pragmatic-ddd topics seek {shlex.quote(topic)} --to after-gap`. Only "
-        "the topic's publisher can send the missing events again, with `pragmatic-ddd resend`"
+        "the topic's publisher can send the missing events again, with its own `resend` command"
     )

@@ -35,6 +35,7 @@ def test_a_gap_fails_the_check_until_it_is_skipped(shop, new_engine, database, c
         assert result.code == 1
         assert f"1 message of stream {shop.topic} expired unread" in gap
         assert f"`pragmatic-ddd topics seek {shop.topic} --to after-gap`" in gap
+        assert "pragmatic-ddd resend" not in gap  # it would get this service's --app
 
     app.seek(shop.topic, to="after-gap")
     assert call("status --check", app).code == 0
