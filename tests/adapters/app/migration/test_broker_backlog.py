@@ -168,7 +168,7 @@ def test_a_delivery_that_has_lost_its_queue_precedes_the_unread_work(service):
     service.forget_migration()
     service.publish(a_message(Step, 2))
 
-    service.application().migrate()
+    service.application().migrate(drop_topics=[service.topic])
 
     with service.application():
         eventually(lambda: service.handled["steps"] == [1, 2])
