@@ -28,6 +28,7 @@ from pragmatic_ddd.application.topic_setup import (
     TopicOptions,
 )
 from pragmatic_ddd.errors import ConfigurationError, InfrastructureError
+from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd.ports.positions import Position, Start
 from pragmatic_ddd_app.positions.current import current_positions
 from pragmatic_ddd_app.positions.first_positions import first_positions
@@ -37,6 +38,8 @@ from pragmatic_ddd_app.registry.subscriptions import Subscriptions
 from pragmatic_ddd_app.registry.topic_starts import topic_starts
 from pragmatic_ddd_app.wiring.outbox import Wiring
 from pragmatic_ddd_sqlalchemy.deliveries.positions import PositionRows, StoredPosition, gaps_in
+from pragmatic_ddd_sqlalchemy.deliveries.selection import SubscriberSql
+from pragmatic_ddd_sqlalchemy.rows import utc
 from pragmatic_ddd_sqlalchemy.statements.table_access import if_readable
 
 _CLOCK_TOLERANCE = dt.timedelta(minutes=1)
@@ -65,7 +68,8 @@ class TopicSeek:
         self._topic = topic
         self._manager = wiring.messaging.inspected
         self._transactions = wiring.store.internals.transactions
-        self._rows = PositionRows(subscriptions.durable.tables, subscriptions.durable.group)
+        self._tables = subscriptions.durable.tables
+        self._rows = PositionRows(self._tables, subscriptions.durable.group)
         self._starts = topic_starts(subscriptions.declared, subscriptions.topics_of)
         self._readers = topic_readers(subscriptions).get(topic, set())
         self._retention = min(subscriptions.durable.config.retention, BASE_RETENTION)
@@ -150,9 +154,24 @@ class TopicSeek:
 
     def _with_margin(self, last_ms: int) -> int:
         """Go back only over messages whose deliveries cannot have been purged."""
-        remembered_since = dt.datetime.now(dt.UTC) - self._retention + _SKEW_MARGIN
+        oldest_done = self._transactions.read(self._oldest_done)
+        if oldest_done is None:
+            return last_ms
+        # A purge may be half done, so an older delivery does not show that the later ones exist.
+        retained_since = dt.datetime.now(dt.UTC) - self._retention + _SKEW_MARGIN
+        remembered_since = max(oldest_done, retained_since)
         limit = min(last_ms, round(remembered_since.timestamp() * 1000))
         return max(last_ms - _SKEW_MARGIN // _MILLISECOND, limit)
+
+    def _oldest_done(self, connection: sa.Connection) -> dt.datetime | None:
+        """Return when the oldest delivery that the topic's subscribers still have was handled."""
+        handled_at = self._tables.deliveries.c.status_at
+        times: list[dt.datetime] = []
+        for name in {subscriber for subscriber, _ in self._readers}:
+            subscriber = SubscriberSql(self._tables, self._rows.group, name)
+            query = subscriber.select([DeliveryStatus.DONE], handled_at)
+            times += connection.scalars(query.order_by(handled_at).limit(1))
+        return min(map(utc, times), default=None)
 
     def _with_first_positions(
         self, log: TopicLog, stored: _Partitions | None, new: dict[str, Position]

@@ -21,6 +21,8 @@ from tests.broker_suites.stored_positions import (
     warnings_in,
 )
 from tests.support import servers
+from tests.support.durable.aging import age_tables
+from tests.support.durable.service import HOUR
 from tests.support.shops.kafka import Topics, eventually, unique
 
 pytestmark = pytest.mark.service("kafka")
@@ -180,6 +182,7 @@ def test_after_a_gap_it_reads_the_records_of_a_producer_whose_clock_is_behind(lo
     log.recreate()
     log.publish(3, age_seconds=60)
     log.publish(4)
+    age_tables(worker.application().engine, HOUR)
 
     worker.application().seek(log.name, to="after-gap")
 

@@ -18,7 +18,16 @@ from tests.adapters.app.runtime.positions.shop import execute, offsets
 from tests.adapters.cli.test_commands import pytestmark as of_cli
 from tests.broker_suites.stored_positions import wait_for_gap
 from tests.support.brokers.catalogue import broker
-from tests.support.durable.service import PATIENCE, Echo, Step, an_app, on_every_database, rows
+from tests.support.durable.aging import age_tables
+from tests.support.durable.service import (
+    HOUR,
+    PATIENCE,
+    Echo,
+    Step,
+    an_app,
+    on_every_database,
+    rows,
+)
 from tests.support.waiting import eventually
 
 pytestmark = [of_cli, pytest.mark.service("redis")]
@@ -73,6 +82,7 @@ def test_after_a_lost_tail_it_continues_shortly_before_the_first_new_message(sho
     read(shop, new_engine(), "a1 a2 a3")
     shop.client.restore(shop.topic, 0, backup, replace=True)
     shop.publish("a4")
+    age_tables(new_engine(), HOUR)
 
     assert moves(shop.consumer(new_engine()).seek(shop.topic, to="after-gap")) == [(3, 0)]
 
@@ -105,6 +115,7 @@ def test_after_a_gap_it_reads_new_messages_with_earlier_times_but_no_skipped_one
         shop.client.restore(shop.topic, 0, backup)
     add_at(shop, "a2", age=30)
     shop.publish("a3")
+    age_tables(new_engine(), HOUR)
 
     shop.consumer(new_engine()).seek(shop.topic, to="after-gap")
 
@@ -126,6 +137,7 @@ def test_after_a_gap_a_subscriber_that_was_just_added_gets_no_earlier_events(sho
         eventually(lambda: offsets(new_engine()) == [2])
     shop.client.restore(shop.topic, 0, backup, replace=True)
     add_at(shop, "a3", age=30)
+    age_tables(new_engine(), HOUR)
 
     shop.consumer(new_engine()).seek(shop.topic, to="after-gap")
 
@@ -141,9 +153,32 @@ def test_after_a_gap_it_does_not_go_back_to_events_whose_deliveries_may_be_purge
     add_at(shop, "a2", age=3650)
     read(shop, new_engine(), "a1 a2")
     shop.client.restore(shop.topic, 0, backup, replace=True)
+    age_tables(new_engine(), 2 * HOUR)
     app = shop.consumer(new_engine(), settings={"durable.retention": "1h"})
 
     assert moves(app.seek(shop.topic, to="after-gap")) == [(2, 1)]
+
+
+@on_every_database
+@pytest.mark.parametrize(("is_purged", "expected"), [(False, (2, 0)), (True, (2, 1))])
+def test_after_a_gap_it_goes_back_only_while_the_deliveries_exist(
+    shop, new_engine, is_purged, expected
+):
+    add_at(shop, "a1", age=60)
+    backup = shop.client.dump(shop.topic)
+    shop.publish("a2")
+    read(shop, new_engine(), "a1 a2")
+    shop.client.restore(shop.topic, 0, backup, replace=True)
+    age_tables(new_engine(), HOUR)
+    if is_purged:
+        with new_engine().begin() as connection:
+            connection.exec_driver_sql("DELETE FROM durable_delivery")
+    app = shop.consumer(new_engine())
+
+    result = app.seek(shop.topic, to="after-gap")
+    app.store.close()
+
+    assert moves(result) == [expected]
 
 
 def test_only_the_partitions_with_a_gap_change(shop, new_engine, database):
