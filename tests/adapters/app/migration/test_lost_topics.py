@@ -94,7 +94,13 @@ def test_a_row_that_a_connector_has_not_confirmed_is_no_sign_of_a_purge(service)
 def test_an_outbox_that_a_short_retention_has_emptied_is_accepted(service):
     receive(service, *(created(a_message(kind, 1), ago=HOUR) for kind in (Step, Mail)))
 
+    with pytest.raises(ConfigurationError, match="has received"):
+        service.application(SUBSCRIBERS).migrate()
     service.application(SUBSCRIBERS, settings={"outbox.retention": "30min"}).migrate()
+
+    with service.application(SUBSCRIBERS) as app:
+        assert app.wait_until_idle()
+    assert (service.handled["steps"], service.handled["mails"]) == ([1], [1])
 
 
 def test_the_events_of_another_shard_are_found(service):

@@ -253,6 +253,11 @@ def with_handlers(new_engine, handled):
     return create
 
 
+def subscribers_of(event, database):
+    subscriptions = rows(database, "SELECT subscriber, event_type FROM durable_subscription")
+    return {name for name, event_type in subscriptions if event_type == event.event_type}
+
+
 def merge(app, database):
     change(database, TABLES.subscriptions, served_at=dt.datetime.now(dt.UTC) - HOUR)
     ApplicationMoves(app).rename("payments", "orders", may_merge=True).run()
@@ -280,9 +285,12 @@ def test_a_subscriber_joins_another_only_with_its_backlog(with_handlers, databas
 def test_a_merge_is_rolled_back_and_deployed_again(with_handlers, database):
     leave_backlog(with_handlers(_SEPARATE))
     merge(with_handlers(_MERGED), database)
+    assert subscribers_of(Step, database) == {"orders"}
 
     for subscribers in (_SEPARATE, _MERGED):
         start(with_handlers(subscribers))
+
+    assert subscribers_of(Step, database) == {"orders", "payments"}
 
 
 @pytest.mark.parametrize("target", ["orders", "new"])
@@ -305,20 +313,28 @@ def test_a_handler_leaves_its_subscriber_only_without_a_backlog(
     start(with_handlers(_BEFORE_MOVE))  # a rollback
 
 
-def test_the_backlog_of_a_handler_that_stays_does_not_block_a_start(with_handlers):
+def test_the_backlog_of_a_handler_that_stays_does_not_block_a_start(with_handlers, handled):
     leave_backlog(with_handlers(_BEFORE_MOVE), lambda app: publish(app, "a1", Echo))
 
-    start(with_handlers(_AFTER_MOVE))
+    with with_handlers(_AFTER_MOVE) as app:
+        idle(app)
+
+    assert ("payments", "a1") in handled
 
 
 @pytest.mark.parametrize(("before", "after"), [(_SEPARATE, _MERGED), (_BEFORE_MOVE, _AFTER_MOVE)])
-def test_both_releases_start_if_a_different_handler_replaces_one(with_handlers, before, after):
+def test_both_releases_start_if_a_different_handler_replaces_one(
+    with_handlers, handled, before, after
+):
     leave_backlog(with_handlers(before))
 
     start(with_handlers(after, {"durable.served-elsewhere": "payments"}))
 
     for subscribers in (before, after):
         start(with_handlers(subscribers))
+    with with_handlers(before) as previous:
+        idle(previous)
+    assert handled == [("payments", "a1")]
 
 
 def test_the_removal_of_one_handler_does_not_excuse_another(with_handlers, remove):
@@ -330,7 +346,7 @@ def test_the_removal_of_one_handler_does_not_excuse_another(with_handlers, remov
         start(with_handlers(_MERGED))
 
 
-def test_a_new_name_of_an_event_is_not_a_new_subscription(with_handlers):
+def test_a_new_name_of_an_event_is_not_a_new_subscription(with_handlers, database):
     class Stride(DomainEvent, name="durable.stride", aliases=(Step.event_type,)):
         pass
 
@@ -338,3 +354,5 @@ def test_a_new_name_of_an_event_is_not_a_new_subscription(with_handlers):
 
     for name in ("payments", "orders"):
         start(with_handlers({name: [Stride]}, events=[Stride]))
+
+    assert subscribers_of(Stride, database) == {"orders", "payments"}
