@@ -61,4 +61,4 @@ def committed_messages(transaction: object) -> list[OutboxMessage]:
     stack = session.outbox_work.stack
     if stack is not None and stack.has_events:
         raise UnitOfWorkError("the session has uncommitted events: commit or roll back first")
-    return [row.message for row in session.outbox_work.committed]
+    return list(session.outbox_work.committed)

@@ -11,9 +11,11 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd_sqlalchemy.durable.tables import (
+    ADDED_DELIVERY_COLUMNS,
     ADDED_TIMER_COLUMNS,
     FIRST_TIMER_MESSAGE_INDEX,
     TIMER_MESSAGE_INDEX,
+    UNQUEUED_INDEX,
     first_durable_tables,
 )
 from pragmatic_ddd_sqlalchemy.primitives.outbox_indexes import GENERATED
@@ -24,11 +26,11 @@ Statement = sa.schema.ExecutableDDLElement
 
 # By table name: what a table with rows may lack, because it was added to the first definition.
 _ADDED_COLUMNS = {
-    "durable_delivery": ["failing_since"],
+    "durable_delivery": [*ADDED_DELIVERY_COLUMNS],
     "durable_subscription": ["is_job"],
     "durable_timer": [*ADDED_TIMER_COLUMNS],
 }
-_ADDED_INDEXES = {"durable_timer": [TIMER_MESSAGE_INDEX]}
+_ADDED_INDEXES = {"durable_delivery": [UNQUEUED_INDEX], "durable_timer": [TIMER_MESSAGE_INDEX]}
 
 
 @attrs.frozen

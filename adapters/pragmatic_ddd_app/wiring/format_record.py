@@ -1,7 +1,7 @@
 """The record that an outbox's data has the current format, which each start looks for.
 
-A new database gets it from the first process that sends or consumes, before that process has sent
-or received anything. Without the record, a start looks for data that only an earlier format has.
+A new database gets it from the first process that sends, consumes or stores deliveries, before that
+process has done so. Without the record, a start looks for data that only an earlier format has.
 """
 
 import sqlalchemy as sa

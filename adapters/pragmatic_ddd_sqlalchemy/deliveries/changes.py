@@ -147,6 +147,7 @@ class DeliveryChanges:
                     "id": row["id"],
                     "status": DeliveryStatus.SKIPPED.value,
                     "seq": None,
+                    "claim_at": None,
                     "status_at": time_text(connection, now),
                     "last_error": truncated(
                         f"{note}; {row['last_error']}" if row["last_error"] else note,
@@ -155,7 +156,8 @@ class DeliveryChanges:
                 }
                 for row in skipped
             ]
-            self._sql.update("status seq status_at last_error").execute(connection, changes)
+            update = self._sql.update("status seq claim_at status_at last_error")
+            update.execute(connection, changes)
             self._delete_timers(connection, skipped)
             return skipped
 

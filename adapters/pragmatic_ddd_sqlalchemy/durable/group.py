@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 
 import attrs
 
-from pragmatic_ddd.ports.deliveries import Registration
+from pragmatic_ddd.ports.deliveries import ClaimRequest, Registration
 from pragmatic_ddd_sqlalchemy.durable.rows import SubscriptionRow
 from pragmatic_ddd_sqlalchemy.rows import utc
 
@@ -67,6 +67,11 @@ class Group:
             for name in json.loads(row["depends_on"]):
                 found.setdefault(name, set()).add(row["subscriber"])
         return found
+
+    def needs_queues(self, request: ClaimRequest) -> bool:
+        """Return whether a claim on a subscriber's jobs must be in queue rows; see ``unqueued``."""
+        # The release of a queue wakes the dependents.
+        return request.marks_deliveries or request.subscriber in self.dependents()
 
     def count_dependents(self, subscriber: str) -> int:
         """Count the direct and indirect dependents, of which each has fewer than the subscriber."""

@@ -10,6 +10,10 @@ from pragmatic_ddd_sqlalchemy.rows import message_of
 # Drivers return text, a naive time or the session's time zone. Read it with ``utc``.
 type StoredTime = dt.datetime | str
 
+# The position of a delivery without a queue row. It precedes every position of a job's queue.
+# A stored format: see ADR 0040.
+UNQUEUED_SEQ = -1
+
 
 class SubscriptionRow(TypedDict):
     """A subscription, and the database time at which it was read."""

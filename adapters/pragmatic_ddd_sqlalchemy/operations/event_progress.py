@@ -19,7 +19,7 @@ from pragmatic_ddd_sqlalchemy.deliveries.superseding import successor_id
 from pragmatic_ddd_sqlalchemy.durable.claim_tokens import lease_extension
 from pragmatic_ddd_sqlalchemy.durable.clock import Clock, database_clock
 from pragmatic_ddd_sqlalchemy.durable.group import Group
-from pragmatic_ddd_sqlalchemy.durable.rows import StoredTime
+from pragmatic_ddd_sqlalchemy.durable.rows import UNQUEUED_SEQ, StoredTime
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
 from pragmatic_ddd_sqlalchemy.primitives.sql import column_names
 from pragmatic_ddd_sqlalchemy.read_models.states import (
@@ -207,9 +207,18 @@ class EventProgress:
         queue = self.tables.queues.c
         query = sa.select(queue.queue_key, queue.claim_token, queue.due_at)
         query = query.where(queue.claim_token.is_not(None))
+        delivery = self.tables.deliveries.c
+        unqueued = sa.select(
+            *delivery["queue_key", "claim_token"], delivery.claim_at.label("due_at")
+        )
+        unqueued = unqueued.where(delivery.seq == UNQUEUED_SEQ, delivery.claim_token.is_not(None))
+        claims = [
+            *_rows(connection, unqueued, delivery.queue_key, keys),
+            *_rows(connection, query, queue.queue_key, keys),
+        ]
         return {
             row["queue_key"]: utc(row["due_at"] or now) - lease_extension(row["claim_token"]) <= now
-            for row in _rows(connection, query, queue.queue_key, keys)
+            for row in claims
         }
 
     def _outbox_rows(

@@ -4,11 +4,13 @@ The database holds only the last turn, and not the limit, so this is inferred fr
 """
 
 import datetime as dt
+import functools
 
 import sqlalchemy as sa
 
 from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
 from pragmatic_ddd_sqlalchemy.durable.group import Group
+from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
 from pragmatic_ddd_sqlalchemy.rows import utc
 
 # Workers that take no turn for longer are busy with their handlers, or no longer have a limit.
@@ -27,22 +29,29 @@ def last_turns(
 
 def is_waiting_for_turn(
     connection: sa.Connection,
-    queues: sa.Table,
+    tables: DurableTables,
     group: Group,
     subscriber: str,
     last_turn: dt.datetime,
 ) -> bool:
     """Return whether events are due, while the workers either take turns or are idle."""
-    queue = queues.c
+    queue = tables.queues.c
+    delivery = tables.deliveries.c
     now = backend_of(connection.dialect).operations.comparable_time(group.now)
 
-    def has_queue(*conditions: sa.ColumnElement[bool]) -> bool:
-        query = sa.select(queue.queue_key).where(
-            queue.consumer_group == group.name, queue.subscriber == subscriber, *conditions
+    def has_row(table: sa.Table, *conditions: sa.ColumnElement[bool]) -> bool:
+        query = sa.select(table.c.queue_key).where(
+            table.c.consumer_group == group.name, table.c.subscriber == subscriber, *conditions
         )
         return connection.scalar(query.limit(1)) is not None
 
+    has_queue = functools.partial(has_row, tables.queues)
+    has_delivery = functools.partial(has_row, tables.deliveries)
     is_claimed = queue.due_at > now, queue.claimed > 0
-    if group.now - last_turn > _RECENT_TURN and has_queue(*is_claimed):
+    if group.now - last_turn > _RECENT_TURN and (
+        has_queue(*is_claimed) or has_delivery(delivery.claim_at > now)
+    ):
         return False
+    if has_delivery(delivery.claim_at <= now):
+        return True
     return has_queue(queue.due_at <= now) or has_queue(*is_claimed, queue.tail - queue.head > 1)

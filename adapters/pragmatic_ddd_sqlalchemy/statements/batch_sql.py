@@ -77,14 +77,15 @@ class BatchSql:
         by: str,
         index: str = "",
         skip_locked: bool = False,
+        for_update: bool = False,
         given: str = "",
         computed: Mapping[str, Callable[[Backend], str]] | None = None,
     ) -> BatchQuery[RowT]:
         """Select the columns of a ``TypedDict`` by the primary key or an index.
 
-        With ``skip_locked``, lock the rows. For a key that is not a column, ``computed`` gets the
-        expression from a back end. ``given`` lists the columns of the batch, if the
-        expressions need more than ``by``.
+        With ``skip_locked`` or ``for_update``, lock the rows. The latter waits for locked ones. For
+        a key that is not a column, ``computed`` gets the expression from a back end. ``given``
+        lists the columns of the batch, if the expressions need more than ``by``.
         """
         expressions = computed or {}
 
@@ -96,7 +97,10 @@ class BatchSql:
             )
             batch_table = self.table if self.batch_table is None else self.batch_table
             rows = syntax.join(syntax.batch(batch_table, given or by), by, index)
-            return f"SELECT {columns} FROM {rows} {syntax.skip_locked if skip_locked else ''}"
+            lock = syntax.skip_locked if skip_locked or for_update else ""
+            if for_update:
+                lock = lock.removesuffix(" SKIP LOCKED")
+            return f"SELECT {columns} FROM {rows} {lock}"
 
         return BatchQuery(TableSql(self.table, text), row_type)
 

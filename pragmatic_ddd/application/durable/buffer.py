@@ -146,8 +146,8 @@ class ClaimBuffer:
             self._is_closed |= close
             self._held_until |= {queue: 0.0 for queue in self._held_until if not queue.is_probe}
 
-    def collect(self) -> list[ClaimedQueue]:
-        """Remove and return the queues to release."""
+    def collect(self, *, keeps_finished_jobs: bool = False) -> list[ClaimedQueue]:
+        """Remove and return the queues to release. Finished jobs can wait for a later call."""
         with self._lock:
             ready = self._ready
             self._ready = []
@@ -155,6 +155,8 @@ class ClaimBuffer:
             for *_, queue in ready:
                 self._schedule(queue)
             ended = self._ended
+            if keeps_finished_jobs and all(queue.is_finished_job for queue in ended):
+                return []
             self._ended = []
             return ended
 

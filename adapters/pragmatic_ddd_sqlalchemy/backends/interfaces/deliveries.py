@@ -13,7 +13,7 @@ _MIN_TIMEOUT = dt.timedelta(seconds=10)
 # NOT IN, so that the planner cannot choose the index on the status.
 FENCE = "takeovers = :takeovers AND status NOT IN ('DONE', 'SKIPPED', 'FAILED')"
 DONE = """SET status = 'DONE', status_at = {now}, seq = NULL, payload = NULL, headers = NULL,
-    last_error = NULL, traceback = NULL, saga_key = NULL"""
+    last_error = NULL, traceback = NULL, saga_key = NULL, claim_token = NULL, claim_at = NULL"""
 # IS TRUE keeps the planner from making this a join.
 IS_LISTED = "(queue_key || message_id IN (SELECT b.queue_key || b.message_id FROM {})) IS TRUE"
 COMPLETED_COLUMNS = "id queue_key message_id"
@@ -48,10 +48,12 @@ class IDeliverySql(Protocol):
     Attributes:
         has_later_version: Whether the new delivery ``b`` is late; see ``durable.late_events``.
         lock_last_turn: Inserts or locks the row of a rate limit.
+        session_name: An expression whose text names the session's role and its default schema.
     """
 
     has_later_version: str
     lock_last_turn: str
+    session_name: str
 
     @abstractmethod
     def complete_batch(self, deliveries: sa.Table) -> str:

@@ -31,6 +31,7 @@ from pragmatic_ddd_sqlalchemy.durable.late_events import ReservedQueue
 from pragmatic_ddd_sqlalchemy.durable.new_rows import NewRows
 from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryReference, QueuePosition, QueueRow
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
+from pragmatic_ddd_sqlalchemy.primitives.sql import Values
 
 
 class Appended(NamedTuple):
@@ -55,6 +56,26 @@ class Polled(NamedTuple):
 
     claims: dict[str, Claim]
     unreadable: list[ClaimedQueue]
+
+
+class JobSubscription(NamedTuple):
+    """A subscriber that gets a delivery of each job with this name."""
+
+    subscriber: str
+    event_type: str
+    is_ordered: int
+
+
+class IJobInsert(Protocol):
+    """Inserts jobs as sent outbox rows and unqueued deliveries; see ``deliveries.job_insert``."""
+
+    def insert(
+        self,
+        connection: sa.Connection,
+        jobs: Sequence[Values],
+        subscriptions: Sequence[JobSubscription],
+        now: dt.datetime,
+    ) -> None: ...
 
 
 class IAppender(Protocol):
@@ -133,11 +154,20 @@ class IClaimStatement(Protocol):
     @property
     def has_doubtful_claims(self) -> bool: ...
 
+    def doubtful_jobs(self, connection: sa.Connection, group: Group) -> Sequence[str]:
+        """Return the queue keys of the unqueued deliveries that may be claimed by nobody."""
+
     def lock_doubtful(self, connection: sa.Connection, group: Group) -> Sequence[QueueRow]: ...
 
     def claim(
         self, connection: sa.Connection, requests: Sequence[ClaimRequest], now: dt.datetime
-    ) -> Polled: ...
+    ) -> Polled:
+        """Claim queues, unless an unqueued job has waited longer."""
+
+    def claim_jobs(
+        self, connection: sa.Connection, requests: Sequence[ClaimRequest], expected: Group
+    ) -> Polled:
+        """Claim unqueued jobs, unless a queue has waited longer."""
 
 
 class ICompleteStatement(Protocol):
@@ -205,10 +235,12 @@ class Shortcuts:
     Attributes:
         for_store: Returns those for a new delivery store.
         book_turn: Books the turn of a rate limit in one statement.
+        insert_jobs: Returns the insert for an outbox table, the durable tables and a group.
     """
 
     for_store: Callable[[StoreParts], DeliveryShortcuts] = lambda _: DeliveryShortcuts()
     book_turn: BookStatement | None = None
+    insert_jobs: Callable[[sa.Table, DurableTables, str], IJobInsert] | None = None
 
 
 NO_SHORTCUTS = Shortcuts()

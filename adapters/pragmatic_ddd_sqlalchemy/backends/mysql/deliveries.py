@@ -35,6 +35,7 @@ class MySqlDeliverySql(IDeliverySql):
     """The delivery statements for MySQL and MariaDB."""
 
     has_later_version = HAS_LATER_VERSION.replace("{index}", f"FORCE INDEX ({QUEUE_INDEX})")
+    session_name = "CONCAT_WS('/', CURRENT_USER(), CURRENT_ROLE(), DATABASE())"
     lock_last_turn = INSERT_TURN + "ON DUPLICATE KEY UPDATE last_turn_at = last_turn_at"
 
     def complete_batch(self, deliveries: sa.Table) -> str:

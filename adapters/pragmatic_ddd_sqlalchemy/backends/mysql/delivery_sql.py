@@ -60,11 +60,12 @@ UPDATE (
 STRAIGHT_JOIN {table} AS d FORCE INDEX (PRIMARY) ON d.id = held.id {set_done}
 """
 
-# NULL sorts first, so a queue's last index entry has a position unless all are finished.
+# NULL sorts first, so a queue's last index entry has a position unless all are finished. A finished
+# job usually has no queue row, and its `head` is then NULL.
 FIND_DRAINED = """
-SELECT t.queue_key, t.claim_token, t.head, t.tail
-FROM {claims} STRAIGHT_JOIN {table} AS t FORCE INDEX (PRIMARY) ON t.queue_key = b.queue_key
-WHERE t.claim_token = b.claim_token AND (
+SELECT b.queue_key, b.claim_token, t.head, t.tail
+FROM {claims} LEFT JOIN {table} AS t FORCE INDEX (PRIMARY) ON t.queue_key = b.queue_key
+WHERE t.queue_key IS NULL OR t.claim_token = b.claim_token AND (
     SELECT d.seq FROM {deliveries} AS d FORCE INDEX ({queue_index}) WHERE d.queue_key = t.queue_key
     ORDER BY d.queue_key DESC, d.seq DESC, d.id DESC LIMIT 1
 ) IS NULL

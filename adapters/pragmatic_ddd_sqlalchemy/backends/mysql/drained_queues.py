@@ -34,6 +34,7 @@ class DrainedQueues:
             "is_drained",
             "is_revoked",
             "place",
+            "is_unqueued",
         }
     )
 
@@ -61,11 +62,10 @@ class DrainedQueues:
         """Delete drained queues, and return them. The caller must release all others."""
         claims = [{"queue_key": queue.key, "claim_token": queue.claim_token} for queue in queues]
         drained = as_dicts(self._find.execute(connection, {"batch": as_json(claims)}))
-        if not drained:
-            return {}
-        parameters = {"batch": as_json(drained), "count": len(drained)}
-        if self._delete.execute(connection, parameters).rowcount < len(drained):
-            return {}  # it is unknown which ones remain, and releasing a deleted one does nothing
+        if stored := [row for row in drained if row["head"] is not None]:
+            parameters = {"batch": as_json(stored), "count": len(stored)}
+            if self._delete.execute(connection, parameters).rowcount < len(stored):
+                return {}  # it is unknown which remain, and releasing a deleted one does nothing
         deleted = {(row["queue_key"], row["claim_token"]) for row in drained}
         return {queue: True for queue in queues if (queue.key, queue.claim_token) in deleted}
 

@@ -51,6 +51,8 @@ class SingleEventInsert:
             "fair_by",
             "schedules",
             "never_ticks",
+            "runs_jobs",
+            "marks_deliveries",
         }
     )
 

@@ -22,6 +22,7 @@ from typing import Any, TypedDict
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.durable.config import BASE_RETENTION
+from pragmatic_ddd.domain.events import default_job_key
 from pragmatic_ddd.domain.identifiers import derived_uuid7_text
 from pragmatic_ddd.ports.deliveries import (
     MAX_CLAIM_BYTES,
@@ -37,7 +38,6 @@ from pragmatic_ddd_sqlalchemy.backends.postgresql.replanned_sql import Replanned
 from pragmatic_ddd_sqlalchemy.durable.claim_tokens import new_claim_token
 from pragmatic_ddd_sqlalchemy.durable.new_rows import claimable_on_insert
 from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryMessage
-from pragmatic_ddd_sqlalchemy.durable.tables import QUEUE_KEY_LENGTH
 from pragmatic_ddd_sqlalchemy.primitives.outbox_indexes import BLOCKING, DUE, UNSENT
 from pragmatic_ddd_sqlalchemy.primitives.sql import column_names, render
 from pragmatic_ddd_sqlalchemy.rows import as_json, claimed_of, message_of
@@ -74,8 +74,9 @@ locked AS MATERIALIZED (
     WHERE consumer_group = {group} AND (event_type IN (SELECT event_type FROM locked)) IS TRUE
 )"""
 
-# An ordinary row is new and readable, has no delivery yet, follows no later version, and has a
-# subscription for each declared subscriber. Its id is a recent UUIDv7; see ``_oldest_id``.
+# An ordinary row is new and readable, has no delivery yet, follows neither an unqueued job nor a
+# later version, and has a subscription for each declared subscriber. Its id is a recent UUIDv7; see
+# ``_oldest_id``.
 # `gap` is the oldest unsent row of an aggregate that is not among the ordinary rows.
 _SELECT_ORDINARY = """
 ordinary AS MATERIALIZED (
@@ -89,6 +90,10 @@ ordinary AS MATERIALIZED (
         AND message_id COLLATE "C" >= CAST(:oldest_id AS text)
         AND (SELECT bool_or(d.consumer_group = {group}) FROM {deliveries} AS d
             WHERE d.message_id = o.message_id) IS NOT TRUE
+        AND (NOT starts_with(aggregate_id, CAST(:key_prefix AS text)) OR (
+            SELECT bool_or(d.claim_at IS NOT NULL) FROM {deliveries} AS d
+            WHERE d.message_id = substr(o.aggregate_id, length(CAST(:key_prefix AS text)) + 1)
+        ) IS NOT TRUE)
         AND (aggregate_version IS NULL OR aggregate_version = highest_version AND (
             SELECT bool_or({has_later_version}) FROM (
                 SELECT {queue_key} AS queue_key, aggregate_version, message_id,
@@ -186,14 +191,6 @@ result AS (
 )"""
 
 _FRAGMENTS = {
-    # As ``hashed_key`` computes it.
-    "queue_key": """left(encode(sha256(
-        convert_to({group}, 'UTF8') || {nul} || convert_to(subscriber, 'UTF8') || {nul}
-        || CASE WHEN is_ordered = 0 THEN convert_to(message_id, 'UTF8')
-        ELSE convert_to(aggregate_type, 'UTF8') || {nul} || convert_to(aggregate_id, 'UTF8') END
-    ), 'hex'), {queue_key_length})""",
-    "queue_key_length": str(QUEUE_KEY_LENGTH),
-    "nul": "decode('00', 'hex')",
     "by_aggregate": "PARTITION BY aggregate_id, aggregate_type",
     "claim_token": "CAST(:claim_token AS text)",
     "message_columns": ", ".join(column_names(DeliveryMessage)),
@@ -263,6 +260,7 @@ class CopyStatement:
             "reads_messages": request.reads_messages,
             "readable_headers": _READABLE_HEADERS,
             "oldest_id": _oldest_id(now, retention),
+            "key_prefix": default_job_key(""),
             "declared": as_json(list(declared)),
             "claim_limits": as_json(claim_limits),
             "claim_token": token,

@@ -33,6 +33,7 @@ class PostgreSqlDeliverySql(IDeliverySql):
     """
 
     has_later_version = HAS_LATER_VERSION
+    session_name = "concat(current_user, '/', current_schema())"
     lock_last_turn = (
         INSERT_TURN
         + "ON CONFLICT (consumer_group, subscriber) DO UPDATE SET subscriber = excluded.subscriber"

@@ -11,6 +11,7 @@ see ``single_statements``. Two things differ from a transaction:
 
 from pragmatic_ddd_sqlalchemy.backends.interfaces.deliveries import DONE
 from pragmatic_ddd_sqlalchemy.durable.late_events import IS_LATER_VERSION
+from pragmatic_ddd_sqlalchemy.durable.tables import QUEUE_KEY_LENGTH
 
 # Whether the new delivery `b` is late; see ``durable.late_events``. The index has the finished
 # deliveries in the order of their storage, which is only roughly their age, so several are read.
@@ -24,6 +25,36 @@ HAS_LATER_VERSION = """(SELECT bool_or({is_later_version}) FROM (
 
 # Shared SQL fragments. A fragment may refer to the ones after it.
 FRAGMENTS = {
+    # What both claims know about each subscriber. The later scans start at `earliest` and
+    # `first_job`, behind the dead index entries that an old snapshot keeps.
+    "requests": """requests AS MATERIALIZED (
+    SELECT request.*, request.subscriber IN (
+        SELECT subscriber FROM {subscriptions} WHERE consumer_group = {group} AND is_paused <> 0
+    ) AS is_paused, request.subscriber IN (
+        SELECT subscriber FROM {subscriptions}
+        WHERE consumer_group = {group} AND probe_at IS NOT NULL
+    ) AS is_probing, (
+        SELECT q.due_at FROM {queues} AS q WHERE {of_request} AND q.due_at IS NOT NULL
+        ORDER BY q.due_at LIMIT 1
+    ) AS earliest, (
+        SELECT q.claim_at FROM {deliveries} AS q WHERE {of_request} AND q.claim_at IS NOT NULL
+        ORDER BY q.claim_at LIMIT 1
+    ) AS first_job, (SELECT {suspension_marker}) AS is_marked
+    FROM (
+        SELECT * FROM json_to_recordset(CAST(:batch AS json)) AS b (subscriber text,
+            event_types text[], max_deliveries integer, breadth integer, needs_queues boolean)
+        WHERE {has_current_plan} AND {few_requests}
+    ) AS request
+)""",
+    # As ``hashed_key`` computes it.
+    "queue_key": """left(encode(sha256(
+        convert_to({group}, 'UTF8') || {nul} || convert_to(subscriber, 'UTF8') || {nul}
+        || CASE WHEN is_ordered = 0 THEN convert_to(message_id, 'UTF8')
+        ELSE convert_to(aggregate_type, 'UTF8') || {nul} || convert_to(aggregate_id, 'UTF8') END
+    ), 'hex'), {queue_key_length})""",
+    "queue_key_length": str(QUEUE_KEY_LENGTH),
+    "nul": "decode('00', 'hex')",
+    "lease_end": "{now} + make_interval(secs => CAST(:lease AS float))",
     "set_done": DONE,
     "has_later_version": HAS_LATER_VERSION,
     "is_later_version": IS_LATER_VERSION,
@@ -108,25 +139,9 @@ MARKING = {
 }
 
 # It takes due queues up to the first that needs a transaction, so that none is passed over forever.
-# The later scans start at `earliest`, behind the dead index entries that an old snapshot keeps.
 # The result can be large, and the server holds the locks until the client has read it.
 CLAIM = """
-requests AS MATERIALIZED (
-    SELECT request.*, request.subscriber IN (
-        SELECT subscriber FROM {subscriptions} WHERE consumer_group = {group} AND is_paused <> 0
-    ) AS is_paused, request.subscriber IN (
-        SELECT subscriber FROM {subscriptions}
-        WHERE consumer_group = {group} AND probe_at IS NOT NULL
-    ) AS is_probing, (
-        SELECT q.due_at FROM {queues} AS q WHERE {of_request} AND q.due_at IS NOT NULL
-        ORDER BY q.due_at LIMIT 1
-    ) AS earliest, (SELECT {suspension_marker}) AS is_marked
-    FROM (
-        SELECT * FROM json_to_recordset(CAST(:batch AS json))
-            AS b (subscriber text, event_types text[], max_deliveries integer, breadth integer)
-        WHERE {has_current_plan} AND {few_requests}
-    ) AS request
-), locked AS MATERIALIZED (
+{requests}, locked AS MATERIALIZED (
     SELECT request.*, b.* FROM requests AS request, LATERAL (
         SELECT * FROM (
             SELECT q.queue_key, q.head, q.tail, q.claim_token, q.due_at, q.xmin AS version
@@ -135,8 +150,8 @@ requests AS MATERIALIZED (
             ORDER BY q.due_at LIMIT request.max_deliveries FOR UPDATE SKIP LOCKED
         ) AS due LIMIT {max_queues}
     ) AS b
-    WHERE request.earliest <= {now} AND NOT request.is_paused AND NOT request.is_probing
-        AND {few_queues}
+    WHERE request.earliest <= LEAST({now}, request.first_job)
+        AND NOT request.is_paused AND NOT request.is_probing AND {few_queues}
 ), shares AS MATERIALIZED (
     SELECT wanted.*, row_number() OVER in_order AS place,
         max_deliveries + depth - sum(depth) OVER in_order AS remaining
@@ -169,17 +184,62 @@ requests AS MATERIALIZED (
     WHERE is_reached AND earlier_bytes < {max_bytes} AND {few_queues}
 ), leased AS (
     UPDATE {queues} AS q
-    SET claimed = b.claimed, claim_token = CAST(:claim_token AS text),
-        due_at = {now} + make_interval(secs => CAST(:lease AS float))
+    SET claimed = b.claimed, claim_token = CAST(:claim_token AS text), due_at = {lease_end}
     FROM (SELECT queue_key, count(*) AS claimed FROM taken GROUP BY queue_key) AS b
     WHERE q.queue_key = ANY (ARRAY[b.queue_key])
 ), polled AS MATERIALIZED (
-    SELECT request.subscriber, request.is_paused, request.is_probing, date_part('epoch', (
+    SELECT request.subscriber, request.is_paused, request.is_probing, date_part('epoch', LEAST((
         SELECT q.due_at FROM {queues} AS q
         WHERE {of_request} AND q.due_at >= request.earliest
             AND q.queue_key NOT IN (SELECT queue_key FROM taken)
         ORDER BY q.due_at LIMIT 1
-    ) - {now}) AS next_in
+    ), request.first_job) - {now}) AS next_in
+    FROM requests AS request
+), result AS (
+    SELECT * FROM polled LEFT JOIN taken USING (subscriber)
+)"""
+
+# Like CLAIM, for unqueued deliveries. It stops at an expired claim, and at a key that has a queue.
+CLAIM_JOBS = """
+{requests}, locked AS MATERIALIZED (
+    SELECT request.subscriber AS owner, request.needs_queues, b.*
+    FROM requests AS request, LATERAL (
+        SELECT * FROM (
+            SELECT q.id AS job_id, q.queue_key AS job_key, q.claim_token IS NULL AS is_unclaimed,
+                q.claim_at AS job_due_at, COALESCE(octet_length(q.payload), 0) AS bytes
+            FROM {deliveries} AS q
+            WHERE {of_request} AND q.claim_at BETWEEN request.first_job AND {now}
+            ORDER BY q.claim_at LIMIT request.max_deliveries FOR UPDATE SKIP LOCKED
+        ) AS due LIMIT {max_queues}
+    ) AS b
+    WHERE request.first_job <= {now} AND (request.earliest <= request.first_job) IS NOT TRUE
+        AND NOT request.is_paused AND NOT request.is_probing AND NULLIF(job_id, job_id) IS NULL
+), ranked AS MATERIALIZED (
+    SELECT owner, needs_queues, job_id, row_number() OVER in_order AS place,
+        sum(bytes) OVER in_order - bytes < {max_bytes} AND bool_and(
+            is_unclaimed AND (SELECT 1 FROM {queues} WHERE queue_key = job_key) IS NULL
+        ) OVER in_order AS is_reached
+    FROM locked WINDOW in_order AS (PARTITION BY owner ORDER BY job_due_at, job_id)
+), taken AS (
+    UPDATE {deliveries}
+    SET claim_token = CASE WHEN NOT needs_queues THEN CAST(:claim_token AS text) END,
+        claim_at = CASE WHEN NOT needs_queues THEN {lease_end} END,
+        seq = CASE WHEN needs_queues THEN 0 ELSE seq END
+    FROM ranked WHERE id = ANY (ARRAY[job_id]) AND is_reached
+    RETURNING subscriber, place, needs_queues, {claim_columns}
+), queued AS (
+    INSERT INTO {queues} (queue_key, consumer_group, subscriber, event_type, head, tail, claimed,
+        claim_token, due_at)
+    SELECT queue_key, {group}, subscriber, event_type, 0, 1, 1, CAST(:claim_token AS text),
+        {lease_end}
+    FROM taken WHERE needs_queues
+), polled AS MATERIALIZED (
+    SELECT request.subscriber, request.is_paused, request.is_probing, date_part('epoch', LEAST((
+        SELECT q.claim_at FROM {deliveries} AS q
+        WHERE {of_request} AND q.claim_at >= request.first_job
+            AND q.id NOT IN (SELECT id FROM taken)
+        ORDER BY q.claim_at LIMIT 1
+    ), request.earliest) - {now}) AS next_in
     FROM requests AS request
 ), result AS (
     SELECT * FROM polled LEFT JOIN taken USING (subscriber)
@@ -202,7 +262,8 @@ result AS (
     RETURNING b.place
 )"""
 
-# It looks for the first unfinished delivery, because a failover may have lost completions.
+# It looks for the first unfinished delivery, because a failover may have lost completions. A
+# finished job needs no release, unless it has got a queue since its claim.
 RELEASE = """
 released AS MATERIALIZED (
     SELECT locked.queue_key, first.*
@@ -233,6 +294,8 @@ released AS MATERIALIZED (
 ), result AS (
     SELECT queue_key, true AS is_drained FROM deleted
     UNION ALL SELECT queue_key, false FROM rescheduled
+    UNION ALL SELECT b.value, true FROM json_array_elements_text(CAST(:finished_jobs AS json)) AS b
+    WHERE {has_current_plan} AND (SELECT 1 FROM {queues} WHERE queue_key = b.value) IS NULL
 )"""
 
 BOOK_TURN = """

@@ -15,6 +15,7 @@ from sqlalchemy.exc import DBAPIError
 
 from pragmatic_ddd_sqlalchemy.durable.group import Group
 from pragmatic_ddd_sqlalchemy.durable.rows import QueueRow
+from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
 from pragmatic_ddd_sqlalchemy.primitives.sql import as_rows, column_names
 
 # Behind a pooler, a statement that was waiting for a lock can commit after its own retry.
@@ -24,8 +25,9 @@ _WATCH_SECONDS = 5.0
 class DoubtfulClaims:
     """The claim tokens of one process's failed statements. Thread-safe."""
 
-    def __init__(self, queues: sa.Table, lease: dt.timedelta) -> None:
-        self._queues = queues
+    def __init__(self, tables: DurableTables, lease: dt.timedelta) -> None:
+        self._queues = tables.queues
+        self._deliveries = tables.deliveries
         self._lease = lease
         self._watched_until: dict[str, float] = {}
 
@@ -41,6 +43,17 @@ class DoubtfulClaims:
             if not isinstance(error, DBAPIError) or error.connection_invalidated:
                 self._watched_until[claim_token] = math.inf
             raise
+
+    def unqueued_keys(self, connection: sa.Connection, group: Group) -> Sequence[str]:
+        """Return the queue keys of the unqueued deliveries that have one of the tokens."""
+        columns = self._deliveries.c
+        query = sa.select(columns.queue_key).where(
+            columns.consumer_group == group.name,
+            columns.subscriber.in_(group.subscribers),
+            columns.claim_at.between(group.now, group.now + self._lease),
+            columns.claim_token.in_(list(self._watched_until.copy())),
+        )
+        return connection.scalars(query).all()
 
     def lock(self, connection: sa.Connection, group: Group) -> Sequence[QueueRow]:
         """Lock and return the queues that have one of the tokens."""

@@ -36,6 +36,7 @@ from pragmatic_ddd_sqlalchemy.backends.postgresql import delivery_sql
 from pragmatic_ddd_sqlalchemy.backends.postgresql.copy_statement import CopyStatement
 from pragmatic_ddd_sqlalchemy.backends.postgresql.deliveries import suspension_marker
 from pragmatic_ddd_sqlalchemy.backends.postgresql.doubtful_claims import DoubtfulClaims
+from pragmatic_ddd_sqlalchemy.backends.postgresql.job_insert import JobInsertStatement
 from pragmatic_ddd_sqlalchemy.backends.postgresql.replanned_sql import ReplannedSql
 from pragmatic_ddd_sqlalchemy.durable.claim_tokens import new_claim_token
 from pragmatic_ddd_sqlalchemy.durable.group import Group
@@ -49,7 +50,7 @@ from pragmatic_ddd_sqlalchemy.durable.rows import (
     identity_of,
 )
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
-from pragmatic_ddd_sqlalchemy.primitives.sql import column_names, render
+from pragmatic_ddd_sqlalchemy.primitives.sql import Values, column_names, render
 from pragmatic_ddd_sqlalchemy.rows import as_json, sent_row_of
 
 _EPOCH = dt.datetime.fromtimestamp(0, dt.UTC)
@@ -73,6 +74,7 @@ class _PollRow(ClaimRow):
     is_probing: bool
     next_in: float | None
     place: int | None
+    needs_queues: NotRequired[bool | None]  # only in a claim of jobs
 
 
 class _CompletedRow(TypedDict):
@@ -99,9 +101,21 @@ class SingleStatements:
             "fair_by",
             "schedules",
             "never_ticks",
+            "runs_jobs",
+            "marks_deliveries",
         }
     )
-    claim_fields = frozenset({"subscriber", "dependencies", "limit", "concurrency", "held"})
+    claim_fields = frozenset(
+        {
+            "subscriber",
+            "dependencies",
+            "limit",
+            "concurrency",
+            "held",
+            "runs_jobs",
+            "marks_deliveries",
+        }
+    )
     complete_fields = frozenset(
         {
             "id",
@@ -126,6 +140,7 @@ class SingleStatements:
             "is_drained",
             "is_revoked",
             "place",
+            "is_unqueued",
         }
     )
 
@@ -140,7 +155,7 @@ class SingleStatements:
         self._group = group
         self._lease = lease
         self._appender = appender
-        self._in_doubt = DoubtfulClaims(tables.queues, lease)
+        self._in_doubt = DoubtfulClaims(tables, lease)
         named_tables = {
             "{subscriptions}": tables.subscriptions,
             "{queues}": tables.queues,
@@ -150,6 +165,7 @@ class SingleStatements:
             named_tables["{outbox}"] = outbox
         given = [name for name in column_names(NewDelivery) if name not in _COMPUTED_COLUMNS]
         fragments = {
+            "requests": delivery_sql.FRAGMENTS["requests"],
             "was_sent": delivery_sql.WAS_SENT,
             "new_queues": _source("{queues}", ":queues"),
             "new_deliveries": _source("{deliveries}", ":deliveries"),
@@ -174,6 +190,7 @@ class SingleStatements:
         self._store_and_mark = ReplannedSql[_StoreRow](marking, named_tables)
         self._has_outbox = outbox is not None
         self._claim = ReplannedSql[_PollRow](rendered(delivery_sql.CLAIM), named_tables)
+        self._claim_jobs = ReplannedSql[_PollRow](rendered(delivery_sql.CLAIM_JOBS), named_tables)
         self._complete = ReplannedSql[_CompletedRow](rendered(delivery_sql.COMPLETE), named_tables)
         self._release = ReplannedSql[_ReleaseRow](rendered(delivery_sql.RELEASE), named_tables)
         self.copy: CopyStatement | None = None
@@ -242,6 +259,9 @@ class SingleStatements:
     def has_doubtful_claims(self) -> bool:
         return bool(self._in_doubt)
 
+    def doubtful_jobs(self, connection: sa.Connection, group: Group) -> Sequence[str]:
+        return self._in_doubt.unqueued_keys(connection, group)
+
     def lock_doubtful(self, connection: sa.Connection, group: Group) -> Sequence[QueueRow]:
         return self._in_doubt.lock(connection, group)
 
@@ -254,34 +274,18 @@ class SingleStatements:
         self, connection: sa.Connection, requests: Sequence[ClaimRequest], now: dt.datetime
     ) -> Polled:
         """Poll for all subscribers, and claim for those without dependencies."""
-        token = new_claim_token(now)
+        batch = [_request_row(request) for request in requests]
+        return self._poll(connection, self._claim, batch, now)
+
+    def claim_jobs(
+        self, connection: sa.Connection, requests: Sequence[ClaimRequest], expected: Group
+    ) -> Polled:
+        """Like ``claim``. If a dependent is not yet expected, it checks by itself for a while."""
         batch = [
-            {
-                "subscriber": request.subscriber,
-                "event_types": list(request.dependencies),
-                "max_deliveries": 0 if any(request.dependencies.values()) else request.limit,
-                "breadth": request.concurrency * QUEUES_PER_WORKER,
-            }
+            _request_row(request) | {"needs_queues": expected.needs_queues(request)}
             for request in requests
         ]
-        parameters = {
-            "group": self._group,
-            "batch": as_json(batch),
-            "claim_token": token,
-            "lease": self._lease.total_seconds(),
-        }
-        with self._in_doubt.watching(token):
-            rows = self._claim.fetch(connection, parameters)
-        rows.sort(key=lambda row: (row["subscriber"], row["place"], row["seq"]))
-        polled = Polled({}, [])
-        for subscriber, grouped in itertools.groupby(rows, key=lambda row: row["subscriber"]):
-            own_rows = list(grouped)
-            queues = _claimed_queues(own_rows, token)
-            if not all(queue.deliveries for queue in queues):
-                polled.unreadable.extend(queues)
-            elif claim := _response(own_rows[0], queues):
-                polled.claims[subscriber] = claim
-        return polled
+        return self._poll(connection, self._claim_jobs, batch, expected.now)
 
     def complete(
         self, connection: sa.Connection, deliveries: Sequence[ClaimedDelivery]
@@ -299,10 +303,43 @@ class SingleStatements:
         batch = [
             {"queue_key": key, "claim_token": queue.claim_token, "subscriber": queue.subscriber}
             for key, queue in by_key.items()
+            if not queue.is_unqueued
         ]
-        parameters = {"group": self._group, "batch": as_json(batch)}
+        finished_jobs = [key for key, queue in by_key.items() if queue.is_finished_job]
+        parameters = {
+            "group": self._group,
+            "batch": as_json(batch),
+            "finished_jobs": as_json(finished_jobs),
+        }
         rows = self._release.fetch(connection, parameters)
         return {by_key[key]: row["is_drained"] for row in rows if (key := row["queue_key"])}
+
+    def _poll(
+        self,
+        connection: sa.Connection,
+        statement: ReplannedSql[_PollRow],
+        batch: Sequence[Values],
+        now: dt.datetime,
+    ) -> Polled:
+        token = new_claim_token(now)
+        parameters = {
+            "group": self._group,
+            "batch": as_json(batch),
+            "claim_token": token,
+            "lease": self._lease.total_seconds(),
+        }
+        with self._in_doubt.watching(token):
+            rows = statement.fetch(connection, parameters)
+        rows.sort(key=lambda row: (row["subscriber"], row["place"], row["seq"]))
+        polled = Polled({}, [])
+        for subscriber, grouped in itertools.groupby(rows, key=lambda row: row["subscriber"]):
+            own_rows = list(grouped)
+            queues = _claimed_queues(own_rows, token)
+            if not all(queue.deliveries for queue in queues):
+                polled.unreadable.extend(queues)
+            elif claim := _response(own_rows[0], queues):
+                polled.claims[subscriber] = claim
+        return polled
 
 
 def _for_store(parts: StoreParts) -> DeliveryShortcuts:
@@ -321,7 +358,7 @@ def _for_store(parts: StoreParts) -> DeliveryShortcuts:
 _BOOK_TURN = BookStatement(
     sql=delivery_sql.BOOK_TURN, book_fields=frozenset({"turns", "interval", "earliest", "latest"})
 )
-SHORTCUTS = Shortcuts(for_store=_for_store, book_turn=_BOOK_TURN)
+SHORTCUTS = Shortcuts(for_store=_for_store, book_turn=_BOOK_TURN, insert_jobs=JobInsertStatement)
 
 
 def _source(table: str, parameter: str) -> str:
@@ -340,10 +377,20 @@ def _subscriptions_for(group: Group, event_types: Collection[str]) -> str:
     return as_json(sorted(relevant))
 
 
+def _request_row(request: ClaimRequest) -> dict[str, object]:
+    return {
+        "subscriber": request.subscriber,
+        "event_types": list(request.dependencies),
+        "max_deliveries": 0 if any(request.dependencies.values()) else request.limit,
+        "breadth": request.concurrency * QUEUES_PER_WORKER,
+    }
+
+
 def _claimed_queues(rows: Sequence[_PollRow], claim_token: str) -> list[ClaimedQueue]:
     """Return one subscriber's queues, with their deliveries up to the first unreadable one."""
     queues = []
     claimed = (row for row in rows if row["place"] is not None)
+    is_unqueued = rows[0].get("needs_queues") is False
     for key, queued in itertools.groupby(claimed, key=lambda row: row["queue_key"]):
         deliveries = []
         for row in queued:
@@ -357,6 +404,7 @@ def _claimed_queues(rows: Sequence[_PollRow], claim_token: str) -> list[ClaimedQ
                 subscriber=rows[0]["subscriber"],
                 claim_token=claim_token,
                 deliveries=deliveries,
+                is_unqueued=is_unqueued,
             )
         )
     return queues

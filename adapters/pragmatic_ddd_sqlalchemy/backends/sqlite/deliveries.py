@@ -22,6 +22,7 @@ class SqliteDeliverySql(IDeliverySql):
     """The delivery statements for SQLite, where a write transaction has the database to itself."""
 
     has_later_version = HAS_LATER_VERSION.replace("{index}", f"INDEXED BY {QUEUE_INDEX}")
+    session_name = "'main'"
     lock_last_turn = INSERT_TURN + "ON CONFLICT DO NOTHING"
 
     def complete_batch(self, deliveries: sa.Table) -> str:

@@ -1,6 +1,7 @@
 """Derives the outcomes of jobs and events from their timers, outbox rows and deliveries."""
 
 import datetime as dt
+import functools
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -183,10 +184,14 @@ class OutcomeReader:
             held.queue_key: held
             for part in in_parts(keys)
             for held in held_aggregates(
-                connection, tables, tables.queues.c.queue_key.in_(part), now, dt.timedelta.max
+                connection, tables, functools.partial(_has_key_in, part), now, dt.timedelta.max
             )
             if not held.is_expired
         }
+
+
+def _has_key_in(keys: Sequence[str], table: sa.Table) -> sa.ColumnElement[bool]:
+    return table.c.queue_key.in_(keys)
 
 
 def _rows(

@@ -176,7 +176,7 @@ class Sources:
     ) -> list[_Condition]:
         queues = self.timers.tables.queues
         is_due = deliveries.c.due_at <= backend_of(self.dialect).operations.comparable_time(now)
-        is_claimed = ~_has_none(
+        is_claimed = deliveries.c.claim_token.is_not(None) | ~_has_none(
             queues,
             queues.c.queue_key == deliveries.c.queue_key,
             queues.c.head + queues.c.claimed > deliveries.c.seq,

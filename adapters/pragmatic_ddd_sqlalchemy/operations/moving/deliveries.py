@@ -129,6 +129,10 @@ class DeliveryMove:
             )
             self.connection.execute(in_claim.values(takeovers=table.c.takeovers + 1))
         self.connection.execute(sa.delete(queues).where(is_moved))
+        unqueued = sa.update(table).where(belongs_to(table, keys), table.c.claim_at.is_not(None))
+        claimed = unqueued.where(table.c.claim_token.is_not(None))
+        self.connection.execute(claimed.values(takeovers=table.c.takeovers + 1))
+        self.connection.execute(unqueued.values(claim_token=None, claim_at=None))
 
     def _lock_unfinished(self, keys: Iterable[SubscriberKey]) -> None:
         """Wait for handlers that have outlived their lease, whose deliveries may still finish."""
