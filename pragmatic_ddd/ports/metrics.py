@@ -33,7 +33,8 @@ class IEventMetrics(Protocol):
     A class may also define these optional methods:
 
     - ``sends_confirmed(confirmed: Sequence[Delivered], path: PublishPath)`` receives each batch of
-      outbox messages that ``published`` has counted, to measure their retries and latency.
+      outbox messages that a sender has handled, to measure their retries and latency. A job
+      without a key usually needs no sender, and ``published`` counts it at its commit.
     - ``relay_round_finished()`` is called after each relay round that did not raise, even if
       nothing was due or the broker is unavailable.
     - ``event_discarded(event_type: str)`` counts a message that the broker could not route to any

@@ -93,7 +93,7 @@ class JobStorage:
         return False
 
     def _verify(self, connection: sa.Connection) -> None:
-        recorded = DestinationRow(self._wiring.store.table).read_if_permitted(connection)
+        recorded = DestinationRow(self._wiring.store.table).read(connection)
         if recorded is None or recorded.group == self._group:
             self._insert.verify(connection)
             raise _RolledBackError

@@ -6,6 +6,7 @@ import pytest
 
 from pragmatic_ddd.application.outbox.eager.publisher import EagerOutboxPublisher
 from pragmatic_ddd_app import enqueue
+from pragmatic_ddd_app.runtime.committed_jobs import JobStorage
 from pragmatic_ddd_sqlalchemy import make_sqlite_safe
 from tests.adapters.app.test_jobs import Write, commit, writing_router
 from tests.support.costs.proxy import CountingProxy, MysqlParser, PostgresqlParser
@@ -25,13 +26,15 @@ from tests.support.waiting import eventually
 # For an event and for a job. At REPEATABLE READ, MySQL's default, an event needs a separate claim.
 _MAX_ROUND_TRIPS = {"postgresql": (7, 7), "mysql": (13, 12), "sqlite": (20, 19)}
 _UNFINISHED = (
-    "SELECT 1 FROM outbox_message WHERE status <> 'SENT' UNION SELECT 1 FROM durable_queue"
+    "SELECT 1 FROM outbox_message WHERE status <> 'SENT' UNION SELECT 1 FROM durable_queue "
+    "UNION SELECT 1 FROM durable_delivery WHERE seq IS NOT NULL"
 )
 
 
 @pytest.fixture
 def claimed_on_insert(monkeypatch):
-    """Collect for each committed outbox row whether it was claimed on insert."""
+    """Collect whether each committed row was claimed on insert, if all jobs pass the sender."""
+    monkeypatch.setattr(JobStorage, "store", lambda *_: None)
     announce = EagerOutboxPublisher.announce
     claimed = []
 

@@ -24,7 +24,7 @@ from pragmatic_ddd.application.outbox.relay import OutboxRelay
 from pragmatic_ddd.ports.events import Receipt
 from pragmatic_ddd.testing.messages import a_message
 from pragmatic_ddd_orjson import ValueCodecs
-from pragmatic_ddd_sqlalchemy.durable.tables import ADDED_TIMER_COLUMNS
+from pragmatic_ddd_sqlalchemy.durable.tables import ADDED_DELIVERY_COLUMNS, ADDED_TIMER_COLUMNS
 from tests.support.databases import EVERY_DATABASE, is_mysql, own_database
 from tests.support.script import run_program
 
@@ -140,9 +140,9 @@ def live_ddl(engine, schema=None):
                 query = "SELECT sql FROM sqlite_master WHERE tbl_name = ? AND sql IS NOT NULL"
                 # SQLite appends an added column to the line of the last one.
                 text = "\n".join(run(query, (name,)).scalars())
-                for added in ("is_job", *ADDED_TIMER_COLUMNS):
+                for added in ("is_job", *ADDED_TIMER_COLUMNS, *ADDED_DELIVERY_COLUMNS):
                     text = text.replace(f", {added}", f"\n\t{added}")
-                text = text.replace(", failing_since DATETIME)", "\tfailing_since DATETIME\n)")
+                text = text.replace("claim_at DATETIME)", "claim_at DATETIME\n)")
             else:
                 text = run(f"SHOW CREATE TABLE {name}").one()[1]
             described[name] = sorted(line.strip(", ") for line in text.splitlines())
