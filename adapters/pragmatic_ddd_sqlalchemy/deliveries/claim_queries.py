@@ -6,12 +6,13 @@ from typing import Any, NamedTuple
 
 import sqlalchemy as sa
 
-from pragmatic_ddd.ports.deliveries import ClaimRequest
+from pragmatic_ddd.application.durable.config import MAX_BATCH_SIZE
+from pragmatic_ddd.ports.deliveries import MAX_CLAIM_BYTES, ClaimRequest
 from pragmatic_ddd_sqlalchemy.backends.backend import Backend
 from pragmatic_ddd_sqlalchemy.deliveries.fairness import LINE_END, LINE_START
 from pragmatic_ddd_sqlalchemy.deliveries.unqueued import UnqueuedRow
 from pragmatic_ddd_sqlalchemy.durable.group import Group
-from pragmatic_ddd_sqlalchemy.durable.rows import QueueRow
+from pragmatic_ddd_sqlalchemy.durable.rows import ClaimRow, QueueRow
 from pragmatic_ddd_sqlalchemy.durable.tables import DUE_INDEX, UNQUEUED_INDEX, DurableTables
 from pragmatic_ddd_sqlalchemy.primitives.sql import TABLE, column_names
 from pragmatic_ddd_sqlalchemy.rows import utc
@@ -30,12 +31,23 @@ LOCK_NOT_IN_LINE = LOCK_DUE.replace("ORDER BY", "AND due_at >= :line_end ORDER B
 FRONT = f"""SELECT due_at {_QUEUES} AND due_at >= :line_start AND due_at < :line_end
 ORDER BY due_at LIMIT 1"""
 LOCK_FRONT = f"{FRONT} {{skip_locked}}"
-LOCK_DUE_UNQUEUED = f"""SELECT {", ".join(column_names(UnqueuedRow))},
-{{payload_bytes}} AS payload_bytes {_UNQUEUED} AND claim_at <= :until
-ORDER BY claim_at LIMIT :limit {{skip_locked}}"""
+LOCK_DUE_UNQUEUED = f"""SELECT {", ".join(column_names(UnqueuedRow))} {_UNQUEUED}
+AND claim_at <= :until ORDER BY claim_at LIMIT :limit {{skip_locked}}"""
 
-_NEXT_DUE = f"""SELECT (SELECT due_at {_QUEUES} AND due_at IS NOT NULL ORDER BY due_at LIMIT 1),
-(SELECT claim_at {_UNQUEUED} ORDER BY claim_at LIMIT 1)"""
+_FIRST_QUEUE = f"(SELECT due_at {_QUEUES} AND due_at IS NOT NULL ORDER BY due_at LIMIT 1)"
+_FIRST_JOB = f"(SELECT claim_at {_UNQUEUED} ORDER BY claim_at LIMIT 1)"
+_NEXT_DUE = f"SELECT {_FIRST_QUEUE}, {_FIRST_JOB}"
+
+# It reads all that a claim needs, so that a single job takes few round trips. The exception is a
+# payload so large that a full claim of them could exceed the byte limit.
+_JOB_COLUMNS = {*column_names(ClaimRow), *column_names(UnqueuedRow)} - {"payload"}
+LOCK_DUE_JOBS = f"""SELECT {", ".join(sorted(_JOB_COLUMNS))}, {{payload_bytes}} AS payload_bytes,
+CASE WHEN {{payload_bytes}} <= {MAX_CLAIM_BYTES // MAX_BATCH_SIZE} THEN payload END AS payload,
+(SELECT 1 FROM {{table}} AS q WHERE q.queue_key = t.queue_key) AS has_queue,
+{_FIRST_QUEUE} AS first_queue_at,
+(SELECT claim_at {_UNQUEUED} AND claim_at > :until ORDER BY claim_at LIMIT 1) AS next_job_at
+{_UNQUEUED} AND claim_at <= :until AND ({_FIRST_QUEUE} <= {_FIRST_JOB}) IS NOT TRUE
+ORDER BY claim_at LIMIT :limit {{skip_locked}}"""  # noqa: S608  # built from the constants above
 _ANY_RUNNING = f"""SELECT (SELECT 1 {_QUEUES} AND due_at > :until AND claimed > 0 LIMIT 1),
 (SELECT 1 {_UNQUEUED} AND claim_at > :until AND claim_token IS NOT NULL LIMIT 1)"""
 _ANY_WORK = f"""SELECT

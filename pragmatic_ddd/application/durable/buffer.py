@@ -12,6 +12,7 @@ Skipping a claimed event relies on that limit too.
 
 import heapq
 import itertools
+import math
 import threading
 import time
 from collections.abc import Iterator, Sequence
@@ -149,16 +150,27 @@ class ClaimBuffer:
     def collect(self, *, keeps_finished_jobs: bool = False) -> list[ClaimedQueue]:
         """Remove and return the queues to release. Finished jobs can wait for a later call."""
         with self._lock:
-            ready = self._ready
-            self._ready = []
-            self._ready_deliveries = 0
-            for *_, queue in ready:
-                self._schedule(queue)
+            if not self._are_all_current():
+                self._reschedule_ready()
             ended = self._ended
             if keeps_finished_jobs and all(queue.is_finished_job for queue in ended):
                 return []
             self._ended = []
             return ended
+
+    def _are_all_current(self) -> bool:
+        """Like ``_is_current`` for each ready queue, but much cheaper for a full buffer."""
+        now = time.monotonic()
+        if self._is_closed or min(self._held_until.values(), default=math.inf) <= now:
+            return False
+        return all(now < queue.deadline and not queue.is_revoked for _, _, queue in self._ready)
+
+    def _reschedule_ready(self) -> None:
+        ready = self._ready
+        self._ready = []
+        self._ready_deliveries = 0
+        for *_, queue in ready:
+            self._schedule(queue)
 
     def _batch_size(self) -> int:
         return max(limit.size for limit in self._batch_limits)

@@ -211,10 +211,10 @@ def test_a_writer_without_grants_on_the_deliveries_leaves_its_jobs_to_the_sender
 def test_a_transaction_with_another_role_leaves_its_jobs_to_the_sender(web, database):
     commit(web, Write(label="own role"))
 
-    with user_with(database, "ALL ON outbox_message, durable_subscription") as url:
-        with web.session() as session, session.begin():
-            session.execute(sa.text(f"SET LOCAL ROLE {sa.make_url(url).username}"))
-            enqueue(session, Write(label="other role"))
+    grant = "ALL ON outbox_message, durable_subscription"
+    with user_with(database, grant) as url, web.session() as session, session.begin():
+        session.execute(sa.text(f"SET LOCAL ROLE {sa.make_url(url).username}"))
+        enqueue(session, Write(label="other role"))
 
     assert rows(database, _OUTBOX) == [("SENT",), ("PENDING",)]
 
