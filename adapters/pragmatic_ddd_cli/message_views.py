@@ -73,9 +73,13 @@ def detail_json(
     }
 
 
-def print_jobs(views: Sequence[JobView], entries: Sequence[Entry] = ()) -> None:
-    """Print one line per job or event. ``entries`` add the status that ``--status`` selects."""
-    statuses = {entry.message.message_id: _status_of(entry) for entry in entries}
+def print_jobs(
+    views: Sequence[JobView],
+    entries: Sequence[Entry] = (),
+    columns: Mapping[str, Sequence[object]] | None = None,
+) -> None:
+    """Print one line per view. ``entries`` add the status of each, and ``columns`` other values."""
+    added = {**(columns or {}), **({"STATUS": list(map(_status_of, entries))} if entries else {})}
     headers = ["MESSAGE", "OUTCOME", "TYPE", "AGGREGATE", "FIELDS", "STORED"]
     rows = [
         [
@@ -85,18 +89,18 @@ def print_jobs(views: Sequence[JobView], entries: Sequence[Entry] = ()) -> None:
             view.key if view.is_job else f"{view.aggregate_type} {view.aggregate_id}",
             view.summary or None,
             view.created_at,
-            *([statuses[view.message_id]] if entries else []),
+            *(values[index] for values in added.values()),
             shortened(view.error),
         ]
-        for view in views
+        for index, view in enumerate(views)
     ]
-    print_table([*headers, *(["STATUS"] if entries else []), "ERROR"], rows)
+    print_table([*headers, *added, "ERROR"], rows)
 
 
 def print_entries(entries: Sequence[Entry], views: Mapping[str, JobView]) -> None:
     """Print one line per row, except for those that were purged after they were read."""
-    ids = [entry.message.message_id for entry in entries]
-    print_jobs([views[message_id] for message_id in ids if message_id in views], entries)
+    kept = [entry for entry in entries if entry.message.message_id in views]
+    print_jobs([views[entry.message.message_id] for entry in kept], kept)
 
 
 def print_job(view: JobView, *, is_in_outbox: bool) -> None:
