@@ -11,21 +11,29 @@ from typing import Annotated
 import typer
 
 from pragmatic_ddd.application.events.wire_format import DEAD_LETTER_SUFFIX
+from pragmatic_ddd.errors import OutboxStoreError
+from pragmatic_ddd.ports import OutboxStatus
 from pragmatic_ddd_app import ConsumerDeadLetters
 from pragmatic_ddd_app.dead_letters import matches
 from pragmatic_ddd_cli import known_names, options, views
+from pragmatic_ddd_cli.advice import with_target
 from pragmatic_ddd_cli.changes import BulkChange, Cutoff, check_selection, report_ignored
 from pragmatic_ddd_cli.loading import load_application
 from pragmatic_ddd_cli.targets import APP_VARIABLE, Target, check_sqlite_file
 from pragmatic_ddd_cli.terminal import USAGE_ERROR, CommandError, print_json, print_remark
 from pragmatic_ddd_sqlalchemy.operations import MessageFilter
+from pragmatic_ddd_sqlalchemy.operations.delivery_search import DeliverySearch
 
 BROKER_VARIABLE = "PRAGMATIC_DDD_BROKER"
+_ONLY_BROKER = "this command covers only the dead letters on a broker"
 
 cli = typer.Typer(
     help=(
-        "Inspect and redrive a consumer group's dead letters.\n\n"
-        "These commands work on the dead letters in a broker. They take --app, or `--group "
+        "Inspect and redrive the dead letters on a broker.\n\n"
+        "These commands cover only the broker. For the dead letters of the outbox and of durable "
+        "subscribers, use `list --status failed`, `replay` and `skip`. With --app, each command "
+        "says how many of those there are, if any.\n\n"
+        "They take --app, or `--group "
         "NAME` with `--broker URL` or `PRAGMATIC_DDD_BROKER`. The URL is that of "
         "`Application`, and the broker's other settings, such as credentials and "
         "`redis.partitions`, come from the environment.\n\n"
@@ -72,22 +80,27 @@ def list_dead_letters(
     group: Group = None,
     as_json: options.Json = False,
 ) -> None:
-    """List dead letters, without removing any.
+    """List the broker's dead letters, without removing any.
 
-    The JSON result has `group`, `dead_letters` and `has_more`.
+    The JSON result has `group`, `dead_letters` and `has_more`. `in_database` is the number of dead
+    letters in the service's database, whatever the filter. It is `null` without --app, or if the
+    database cannot be read.
     """
     where = options.filter_of(_now, (event_type, aggregate_type, aggregate_id, error), since, until)
-    queue = _queue(app, broker, group)
+    queue, in_database = _queue(app, broker, group)
+    if in_database is None:
+        print_remark(f"{_ONLY_BROKER}; {_describe_others(None, app)}")
     found = queue.search(where, limit=limit + 1)
     letters, has_more = found[:limit], len(found) > limit
     if not letters:
         _explain_no_match(queue, where)
     if as_json:
         items = [views.letter_json(letter) for letter in letters]
-        print_json({"group": queue.group, "dead_letters": items, "has_more": has_more})
+        result = {"group": queue.group, "dead_letters": items, "has_more": has_more}
+        print_json({**result, "in_database": in_database})
     elif not letters:
         matching = "" if where == MessageFilter() else " that match"
-        print_remark(f"group {queue.group} has no dead letters{matching}")
+        print_remark(f"group {queue.group} has no dead letters{matching} on the broker")
     else:
         views.print_letters(letters)
         if has_more:
@@ -104,7 +117,7 @@ def show(
     as_json: options.Json = False,
 ) -> None:
     """Show a dead letter's error, headers and payload."""
-    queue = _queue(app, broker, group)
+    queue, _ = _queue(app, broker, group)
     letter = queue.find(letter_id)
     if letter is None:
         raise CommandError(f"dead letter {letter_id} {_not_found(queue)}")
@@ -136,7 +149,7 @@ def _removing_command(verb: str, participle: str) -> Callable[..., int]:
         is_redrive = verb == "redrive"
         where = options.filter_of(_now, keys, since, until, deletes=not is_redrive)
         check_selection(verb, ids, where, select_all=select_all)
-        queue = _queue(app, broker, group)
+        queue, _ = _queue(app, broker, group)
         selected, ignored = _select(queue, ids or (), where, is_redrive=is_redrive)
         remove = queue.redrive if is_redrive else queue.discard
         # A discard cannot be undone, so it asks even if ids are given.
@@ -207,23 +220,38 @@ def _not_found(queue: ConsumerDeadLetters) -> str:
     return f"was not found in group {queue.group}"
 
 
-def _queue(app: str | None, broker: str | None, group: str | None) -> ConsumerDeadLetters:
+def _queue(
+    app: str | None, broker: str | None, group: str | None
+) -> tuple[ConsumerDeadLetters, int | None]:
+    """Return the broker's dead letters and the number of the others, which it mentions if any."""
     if group is not None and app is None:
         if broker := broker or os.environ.get(BROKER_VARIABLE):
-            return ConsumerDeadLetters.at(broker, group=group)
+            return ConsumerDeadLetters.at(broker, group=group), None
     elif group is None and broker is None and (app := app or os.environ.get(APP_VARIABLE)):
         loaded = load_application(app)
-        target = Target(loaded.operations, loaded.tables, loaded)
-        with contextlib.suppress(CommandError), contextlib.closing(target):
-            check_sqlite_file(loaded.store.engine)  # connecting would create it
-            target.mention_durable_dead_letters()
-        if queue := loaded.dead_letters:
-            return queue
+        count = _count_in_database(Target(loaded.operations, loaded.tables, loaded))
+        others = _describe_others(count, app)
+        if (own_queue := loaded.dead_letters) is not None:
+            if count:
+                print_remark(f"{_ONLY_BROKER}; {others}")
+            return own_queue, count
         obstacle = loaded.internals.dead_letter_obstacle()
         reason = obstacle or f"{app} has no broker or no consumer group"
-        raise CommandError(
-            f"this command reads a broker's dead letters, but {reason}; for those in the database, "
-            "run `pragmatic-ddd status`",
-            USAGE_ERROR,
-        )
+        raise CommandError(f"{_ONLY_BROKER}, but {reason}; {others}", USAGE_ERROR)
     raise CommandError("pass either --app MODULE:NAME, or --broker URL --group NAME", USAGE_ERROR)
+
+
+def _count_in_database(target: Target) -> int | None:
+    """Return ``None`` if that fails, because the broker's dead letters need no database."""
+    with contextlib.suppress(CommandError, OutboxStoreError), contextlib.closing(target):
+        check_sqlite_file(target.operations.store.engine)  # connecting would create it
+        in_outbox = target.operations.count(MessageFilter(statuses=[OutboxStatus.FAILED]))
+        return in_outbox + DeliverySearch(target.subscribers()).count_dead_letters()
+    return None
+
+
+def _describe_others(count: int | None, app: str | None) -> str:
+    command = with_target("`pragmatic-ddd list --status failed`", app)
+    if count is None:
+        return f"for those in the database, run {command}"
+    return f"the database has {count}: run {command}" if count else "the database has none"

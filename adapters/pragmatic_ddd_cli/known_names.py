@@ -17,7 +17,12 @@ from pragmatic_ddd_app import ConsumerDeadLetters
 from pragmatic_ddd_app.catalogue.model import catalogue_of
 from pragmatic_ddd_cli.targets import Target
 from pragmatic_ddd_cli.terminal import print_remark
-from pragmatic_ddd_sqlalchemy.deliveries.selection import FINISHED, UNFINISHED, SubscriberSql
+from pragmatic_ddd_sqlalchemy.deliveries.selection import (
+    FINISHED,
+    UNFINISHED,
+    SubscriberSql,
+    by_status,
+)
 from pragmatic_ddd_sqlalchemy.operations import (
     DeliveryOperations,
     MessageFilter,
@@ -25,7 +30,7 @@ from pragmatic_ddd_sqlalchemy.operations import (
     TimerFilter,
 )
 from pragmatic_ddd_sqlalchemy.operations.filters import FilterSql
-from pragmatic_ddd_sqlalchemy.statements.table_access import has_tables
+from pragmatic_ddd_sqlalchemy.statements.table_access import has_tables, if_readable
 from pragmatic_ddd_sqlalchemy.store.archives import find_archive
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
 
@@ -36,7 +41,7 @@ _OPTIONS = {"event_type": "--type", "aggregate_type": "--aggregate-type"}
 def mention_for_messages(
     where: MessageFilter, target: Target, source: OutboxOperations | DeliveryOperations
 ) -> None:
-    """List the names in the outbox or in a subscriber's deliveries, unless the filter has one."""
+    """List the names in all rows or in those of one subscriber, unless the filter has one."""
     _mention(where, functools.partial(_of_messages, target, source))
 
 
@@ -81,12 +86,15 @@ def _mention(where: MessageFilter | TimerFilter, names_in: Callable[[str], set[s
 def _of_messages(
     target: Target, source: OutboxOperations | DeliveryOperations, column: str
 ) -> set[str]:
+    tables = target.subscribers().tables
     if isinstance(source, OutboxOperations):
         table = source.store.table
         is_dead = MessageFilter(statuses=[OutboxStatus.FAILED])
         dead = FilterSql(table, source.store.engine.dialect).select(is_dead, table.c[column])
-        return _declared(target, column) | _sample(target, [_newest(table, column), dead])
-    tables = target.subscribers().tables
+        queries = [_newest(table, column), dead]
+        if target.transaction(functools.partial(if_readable, tables.deliveries)) is not None:
+            queries.append(by_status(tables.deliveries, UNFINISHED, tables.deliveries.c[column]))
+        return _declared(target, column) | _sample(target, queries)
     subscriber = SubscriberSql(tables, source.group, source.name)
     queries = [
         subscriber.select(statuses, tables.deliveries.c[column])

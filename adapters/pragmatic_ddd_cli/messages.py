@@ -12,19 +12,16 @@ from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports import OutboxStatus
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
-from pragmatic_ddd_cli import known_names, message_views, options
+from pragmatic_ddd_cli import known_names, listing, message_views, options
+from pragmatic_ddd_cli.scope import scope_of
 from pragmatic_ddd_cli.targets import Target, opened
 from pragmatic_ddd_cli.terminal import USAGE_ERROR, CommandError, print_json, print_remark
 from pragmatic_ddd_sqlalchemy.operations import (
     DeliveryDetail,
-    DeliveryOperations,
-    DeliveryPage,
     JobPage,
     JobView,
     MessageDetail,
     MessageFilter,
-    MessagePage,
-    Outcome,
 )
 from pragmatic_ddd_sqlalchemy.operations.jobs.fields import parse_fields
 from pragmatic_ddd_sqlalchemy.operations.jobs.search import parse_cursor
@@ -35,6 +32,7 @@ from pragmatic_ddd_sqlalchemy.operations.nearby_messages import (
     message_with_neighbors,
 )
 
+_FINISHED_ELSEWHERE = "any events from other services that are done or skipped"
 # Printed for every search: only a scan of all deliveries could rule out such an event.
 _WHERE_TO_FIND = (
     "run `pragmatic-ddd history show AGGREGATE_TYPE ID`, or "
@@ -67,6 +65,7 @@ def list_messages(
     ] = None,
     subscriber: options.Subscriber = None,
     group: options.Group = None,
+    only_outbox: options.Outbox = False,
     statuses: Annotated[
         list[Status] | None,
         typer.Option("--status", case_sensitive=False, help="Filter by status. Repeatable."),
@@ -82,7 +81,7 @@ def list_messages(
     until: options.Until = None,
     limit: options.Limit = 50,
     after_id: Annotated[
-        int | None, typer.Option(min=0, max=2**63 - 1, help="Continue after this row id.")
+        str | None, typer.Option(metavar="POSITION", help="Continue after a page.")
     ] = None,
     newest_first: Annotated[
         bool, typer.Option("--newest-first", help="Reverse the order.")
@@ -94,39 +93,45 @@ def list_messages(
 ) -> None:
     """List jobs and events with their outcomes, oldest first.
 
-    Except for `--status failed`, a search may scan the table.
+    It covers the outbox and all durable subscribers, so `--status failed` lists every dead letter
+    in the database. --status and --error select rows: an event can have one in the outbox, and one
+    for each subscriber. Without them, the outbox row stands for the whole event. A search that
+    includes finished rows may scan the table.
 
     The JSON result has `messages` and `next_after_id`. Pass the latter as --after-id to get the
-    next page; it is `null` on the last one.
+    next page. It is `null` on the last page, and otherwise a number or a text.
 
-    Each item of `messages` describes the row, and adds three keys. `outcome` is the outcome over
-    all durable subscribers, or that of --subscriber. `fields` has the event's own fields, or is
-    `null` if the payload is encrypted, erased or no longer kept. `subscribers` has `subscriber`,
-    `group`, `outcome`, `at`, `attempts`, `error`, `reason` and `has_delivery` for each durable
-    subscriber.
+    Each item of `messages` describes the row, whose `subscriber` and `group` are `null` in the
+    outbox. It adds three keys. `outcome` is that of the row's subscriber, or else the outcome over
+    all durable subscribers. `fields` has the event's own fields, or is `null` if the payload is
+    encrypted, erased or no longer kept. `subscribers` has `subscriber`, `group`, `outcome`, `at`,
+    `attempts`, `error`, `reason` and `has_delivery` for each durable subscriber.
 
     --unconfirmed selects the messages that wait for the CDC connector. Tables show them as
     `UNCONFIRMED`; in JSON, their `status` is `SENT`, `unconfirmed` is true and `sent_at` is `null`.
 
-    With --subscriber, a message has a delivery's status, and `topic` and `status_at` instead of
+    A subscriber's row has a delivery's status, and `topic` and `status_at` instead of
     `unconfirmed`, `sent_at` and `receipt`.
 
     `--field NAME=VALUE` searches the payloads at all stages, newest first. It cannot be combined
-    with --status, --unconfirmed, --error or --after-id. Its JSON result has `messages`,
+    with --status, --outbox, --unconfirmed, --error or --after-id. Its JSON result has `messages`,
     `next_after` for --after, `stopped_early` and `unreadable`. Of a row's keys, these items have
     only `message_id`, `event_type`, `aggregate_type`, `aggregate_id`, `created_at` and `error`.
 
-    Events from other services are not in the outbox, so `list` has them only with --subscriber, and
-    --field finds them only until they are done or skipped. A search says so on standard error.
-    `history show` lists them.
+    Events from other services are not in the outbox. Once they are done or skipped, `list` has them
+    only with --subscriber, --status or --error. A search says so on standard error. `history show`
+    lists them.
 
     If the database user may not read the `durable_…` tables, `list` and `show` print a warning and
     report only the outbox. Scheduled jobs are then missing, and a job that has failed in a
     subscriber is `published`.
     """
-    _check_statuses(statuses or (), subscriber, unconfirmed=unconfirmed)
+    _check_statuses(statuses or (), subscriber, only_outbox=only_outbox, unconfirmed=unconfirmed)
+    of_subscriber = subscriber is not None
+    position = listing.Position.parse(after_id, of_subscriber=of_subscriber)
     of_one_table = {
         "--status": statuses,
+        "--outbox": only_outbox,
         "--unconfirmed": unconfirmed,
         "--error": error is not None,
         "--after-id": after_id is not None,
@@ -134,7 +139,6 @@ def list_messages(
     fields = _checked_fields(
         field or (), after, [name for name, given in of_one_table.items() if given]
     )
-    page: MessagePage | DeliveryPage
     with opened(app, database, table) as target:
         keys = event_type, aggregate_type, aggregate_id, error
         where = options.filter_of(target.operations.database_time, keys, since, until)
@@ -145,37 +149,26 @@ def list_messages(
             jobs = _of_subscriber(found.jobs, subscriber)
             _print_search(attrs.evolve(found, jobs=tuple(jobs.values())), as_json=as_json)
             return
-        source = target.messages(subscriber, group, mentions_dead_letters=False)
-        if isinstance(source, DeliveryOperations):
-            group = source.group
-            chosen = list(map(DeliveryStatus, statuses or ()))
-            page = source.search(
-                where, statuses=chosen, limit=limit, after_id=after_id, newest_first=newest_first
-            )
-        else:
-            where = attrs.evolve(
-                where, statuses=map(OutboxStatus, statuses or ()), only_unconfirmed=unconfirmed
-            )
-            page = source.search(where, limit=limit, after_id=after_id, newest_first=newest_first)
-        if not page.entries:
-            known_names.mention_for_messages(where, target, source)
-        views = _views_of(page.entries, target, subscriber, group)
-        shows_failures = any(view.outcome is Outcome.FAILED for view in views.values())
-        if subscriber is None and (statuses or error or not shows_failures):
-            target.mention_durable_dead_letters()
+        scope = scope_of(target, subscriber, group, only_outbox=only_outbox)
+        where = attrs.evolve(where, only_unconfirmed=unconfirmed)
+        rows, end = listing.read_page(
+            scope, where, statuses or (), limit=limit, after=position, newest_first=newest_first
+        )
+        if not rows:
+            known_names.mention_for_messages(where, target, scope.source)
+        rows = listing.with_views(rows, target, group)
+    next_after_id = end and end.printed(of_subscriber=of_subscriber)
     if as_json:
-        messages = [message_views.entry_json(entry, views) for entry in page.entries]
-        print_json({"messages": messages, "next_after_id": page.next_after_id})
-    elif not page.entries:
+        print_json({"messages": [row.as_json() for row in rows], "next_after_id": next_after_id})
+    elif not rows:
         print_remark("no messages match")
     else:
-        message_views.print_entries(page.entries, views)
-    is_about_outbox = bool(statuses or unconfirmed or error)
-    is_search = where != MessageFilter() or not page.entries
-    if subscriber is None and is_search and not is_about_outbox:
-        print_remark(f"not included: any events from other services; {_WHERE_TO_FIND}")
-    if page.next_after_id is not None and not as_json:
-        print_remark(f"next page: --after-id {page.next_after_id}")
+        listing.print_rows(rows, of_subscriber=of_subscriber)
+    is_by_event = not (of_subscriber or only_outbox or statuses or unconfirmed or error)
+    if is_by_event and (where != MessageFilter() or not rows):
+        print_remark(f"not included: {_FINISHED_ELSEWHERE}; {_WHERE_TO_FIND}")
+    if next_after_id is not None and not as_json:
+        print_remark(f"next page: --after-id {next_after_id}")
 
 
 def show(
@@ -238,12 +231,13 @@ def show(
 
 
 def _check_statuses(
-    statuses: Sequence[Status], subscriber: str | None, *, unconfirmed: bool
+    statuses: Sequence[Status], subscriber: str | None, *, only_outbox: bool, unconfirmed: bool
 ) -> None:
     valid = [status.value for status in (OutboxStatus if subscriber is None else DeliveryStatus)]
-    if invalid := [status for status in statuses if status not in valid]:
-        scope = "without" if subscriber is None else "with"
-        problem = f"{scope} --subscriber, expected one of {', '.join(valid)}, got {invalid[0]}"
+    invalid = [status for status in statuses if status not in valid]
+    if invalid and (only_outbox or subscriber is not None):
+        option = "--outbox" if subscriber is None else "--subscriber"
+        problem = f"with {option}, expected one of {', '.join(valid)}, got {invalid[0]}"
         raise CommandError(f"--status: {problem}", USAGE_ERROR)
     if unconfirmed and subscriber is not None:
         raise CommandError("--unconfirmed applies only to the outbox", USAGE_ERROR)
@@ -282,8 +276,7 @@ def _print_search(page: JobPage, *, as_json: bool) -> None:
         message_views.print_jobs(page.jobs)
     elif page.next_after is None:
         print_remark("no messages match")
-    omitted = "any events from other services that are done or skipped"
-    print_remark(f"not searched: {omitted}; {_WHERE_TO_FIND}")
+    print_remark(f"not searched: {_FINISHED_ELSEWHERE}; {_WHERE_TO_FIND}")
     if as_json:
         return
     if page.unreadable:

@@ -50,8 +50,9 @@ Table = Annotated[
 ]
 Subscriber = Annotated[
     str | None,
-    typer.Option("--subscriber", metavar="NAME", help="A durable subscriber, not the outbox."),
+    typer.Option("--subscriber", metavar="NAME", help="Only this durable subscriber."),
 ]
+Outbox = Annotated[bool, typer.Option("--outbox", help="Only the outbox, and no subscriber.")]
 Group = Annotated[
     str | None,
     typer.Option("--group", metavar="NAME", help="The durable subscribers' consumer group."),

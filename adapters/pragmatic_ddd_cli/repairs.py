@@ -2,7 +2,8 @@
 
 import contextlib
 import functools
-from collections.abc import Sequence
+import shlex
+from collections.abc import Iterable, Sequence
 from typing import Annotated
 
 import typer
@@ -10,10 +11,22 @@ import typer
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd_cli import known_names, options
-from pragmatic_ddd_cli.changes import Advance, BulkChange, check_selection, counted
+from pragmatic_ddd_cli.changes import (
+    Advance,
+    BulkChange,
+    Cutoff,
+    check_selection,
+    counted,
+    report_ignored,
+)
+from pragmatic_ddd_cli.scope import Scope, scope_of
+from pragmatic_ddd_cli.selection import Selection, of_owner, select_by_filter, select_by_id
 from pragmatic_ddd_cli.targets import Target, opened
-from pragmatic_ddd_cli.terminal import USAGE_ERROR, CommandError, print_remark
+from pragmatic_ddd_cli.terminal import FAILURE, USAGE_ERROR, CommandError, print_remark
+from pragmatic_ddd_sqlalchemy.deliveries.selection import BLOCKING, UNFINISHED
 from pragmatic_ddd_sqlalchemy.operations import DeliveryOperations, MessageFilter, OutboxOperations
+
+_DEAD_LETTER = "dead letter"
 
 
 def replay(
@@ -21,6 +34,7 @@ def replay(
     *,
     subscriber: options.Subscriber = None,
     group: options.Group = None,
+    only_outbox: options.Outbox = False,
     select_all: options.All = False,
     event_type: options.EventType = None,
     aggregate_type: options.AggregateType = None,
@@ -45,9 +59,11 @@ def replay(
     table: options.Table = None,
     as_json: options.Json = False,
 ) -> int:
-    """Requeue FAILED messages, by id or by filter.
+    """Requeue dead letters, by id or by filter.
 
-    It takes message ids, filters or --all. Messages that fail after it has counted are left alone.
+    It takes message ids, filters or --all, and covers the outbox and all durable subscribers. An
+    event that has failed in two subscribers is two dead letters. Messages that fail after it has
+    counted are left alone. For the dead letters on a broker, use `dead-letters redrive`.
 
     In the outbox, `replay --out-of-order` also selects `SKIPPED` messages, although their
     successors may have been sent. A filter or --all leaves out the jobs that were skipped or
@@ -55,8 +71,9 @@ def replay(
     --app recognizes the tick of a cron job as a job.
 
     If an id is unknown or not a dead letter, the command changes the others, reports it and exits
-    with 1. The JSON result adds `message_ids`, the selected messages, and `ignored`, which maps
-    each such id to the reason.
+    with 1. The JSON result adds `ignored`, which maps each such id to the reason, and
+    `message_ids`, with an id for each selected row. `subscribers` has `subscriber`, `group` and
+    `message_ids` for each subscriber that has any of them.
 
     It also takes the id of a message that waits for a retry, unless a process has claimed it. That
     makes the message due now, and does not reset its attempts. To include such messages in a filter
@@ -68,42 +85,71 @@ def replay(
     if out_of_order and subscriber is not None:
         problem = "--out-of-order applies only to the outbox: a subscriber's skip is permanent"
         raise CommandError(problem, USAGE_ERROR)
-    change = BulkChange("replay", "replayed", dry_run=dry_run, is_confirmed=yes, as_json=as_json)
+    change = BulkChange(
+        "replay",
+        "replayed",
+        dry_run=dry_run,
+        is_confirmed=yes or bool(message_ids),
+        as_json=as_json,
+    )
     with opened(app, database, table) as target:
-        operations, keys = target.operations, (event_type, aggregate_type, aggregate_id, error)
-        where = options.filter_of(operations.database_time, keys, since, until)
-        source = target.messages(subscriber, group)
-        on_no_match = functools.partial(known_names.mention_for_messages, where, target, source)
-        if isinstance(source, DeliveryOperations):
-            if source.is_paused_by_operator():
-                print_remark(
-                    f"subscriber {source.name} is paused by an operator: replayed events wait for "
-                    "`pragmatic-ddd subscribers resume`"
-                )
-            return change.on_deliveries(
-                source,
-                lambda ids, done: source.replay(ids, on_progress=done),
-                message_ids=message_ids,
-                where=where,
-                select_all=select_all,
-                on_no_match=on_no_match,
-                include_retrying=retrying,
+        outbox, keys = target.operations, (event_type, aggregate_type, aggregate_id, error)
+        where = options.filter_of(outbox.database_time, keys, since, until)
+        scope = scope_of(target, subscriber, group, only_outbox=only_outbox)
+        check_selection("replay", message_ids, where, select_all=select_all)
+        if message_ids:
+            selection = select_by_id(
+                scope, message_ids, include_skipped=out_of_order, statuses=BLOCKING
             )
-        return change.on_dead_letters(
-            operations,
-            lambda ids, done: operations.replay(
-                ids,
+        else:
+            selection = select_by_filter(
+                scope, where, include_skipped=out_of_order, include_retrying=retrying
+            )
+        _explain(selection, where, target, scope)
+        owners = {
+            owner: target.subscribers(owner.group).named(owner.name)
+            for owner in selection.subscribers
+        }
+        _mention_pauses(owners.values())
+        if len(parts := selection.parts()) > 1:
+            print_remark(f"selected: {', '.join(parts)}")
+        takes_retries = retrying or bool(message_ids)
+        left_unchanged = 0
+
+        def requeue(advance: Advance) -> int:
+            nonlocal left_unchanged
+            changed = outbox.replay(
+                selection.outbox,
                 out_of_order=out_of_order,
-                retrying=retrying or bool(message_ids),
-                on_progress=done,
-            ),
-            message_ids=message_ids,
-            where=where,
-            select_all=select_all,
-            on_no_match=on_no_match,
-            include_skipped=out_of_order,
-            include_retrying=retrying,
+                retrying=takes_retries,
+                on_progress=advance,
+            )
+            for owner, ids in selection.subscribers.items():
+                count = owners[owner].replay(ids, on_progress=advance)
+                changed += count
+                left_unchanged += len(ids) - count
+            return changed
+
+        noun = _noun(selection, scope, by_id=bool(message_ids), retrying=retrying)
+        if out_of_order and noun == _DEAD_LETTER:
+            noun = "FAILED or SKIPPED message"
+        details = _details(selection, scope)
+        if out_of_order:
+            details["skipped_jobs"] = selection.skipped_jobs
+        change.run(
+            len(selection.message_ids),
+            functools.partial(selection.describe, noun=noun),
+            requeue,
+            details=details,
+            cutoff=Cutoff("stored", where.since, where.until),
         )
+    code = report_ignored("message", selection.ignored)
+    if message_ids and left_unchanged:
+        raise CommandError(
+            f"{left_unchanged} of these events are being handled or have just finished: "
+            "try again, if necessary after `pragmatic-ddd subscribers pause`"
+        )
+    return code
 
 
 def skip(
@@ -111,6 +157,7 @@ def skip(
     *,
     subscriber: options.Subscriber = None,
     group: options.Group = None,
+    only_outbox: options.Outbox = False,
     reason: options.Reason,
     by: options.By = None,
     select_all: options.All = False,
@@ -127,14 +174,16 @@ def skip(
     table: options.Table = None,
     as_json: options.Json = False,
 ) -> int:
-    """Abandon FAILED messages to unblock their aggregates.
+    """Abandon dead letters to unblock their aggregates.
 
     It takes message ids, filters or --all, and reports its result as `replay` does. It stores the
     reason and the operator in each row. Skipping an event leaves a gap for a watermark inbox.
     An id also selects a message that waits for a retry, unless a relay is sending it.
 
-    With --subscriber, a skip is permanent. Subscribers that depend on this one then handle the
-    event.
+    A subscriber's skip is permanent, so it needs --subscriber. Subscribers that depend on this one
+    then handle the event. Without --subscriber, the command skips only what it selects in the
+    outbox. If subscribers have matching events, it names them and exits with 1, also in a dry run.
+    The JSON result lists those in `needs_subscriber`, in the form of `subscribers`.
 
     Skip a pending or running event
 
@@ -164,43 +213,110 @@ def skip(
     event then runs again.
     """
     actor = options.checked_operator(by, reason)
-    change = BulkChange("skip", "skipped", dry_run=dry_run, is_confirmed=yes, as_json=as_json)
+    change = BulkChange(
+        "skip", "skipped", dry_run=dry_run, is_confirmed=yes or bool(message_ids), as_json=as_json
+    )
     with opened(app, database, table) as target:
-        operations, keys = target.operations, (event_type, aggregate_type, aggregate_id, error)
-        where = options.filter_of(operations.database_time, keys, since, until, deletes=True)
-        source = target.messages(subscriber, group)
-        on_no_match = functools.partial(known_names.mention_for_messages, where, target, source)
+        keys = event_type, aggregate_type, aggregate_id, error
+        where = options.filter_of(target.operations.database_time, keys, since, until, deletes=True)
+        scope = scope_of(target, subscriber, group, only_outbox=only_outbox)
+        source = scope.source
         check_selection("skip", message_ids, where, select_all=select_all)
-        if not message_ids:
-            _mention_waiting_jobs(target, source, where)
-        if isinstance(source, DeliveryOperations):
-
-            def skip_deliveries(ids: Sequence[str], advance: Advance) -> int:
-                running = source._running(ids) if message_ids else []  # noqa: SLF001
-                count = source.skip(
-                    ids, by=actor, reason=reason, only_failed=not message_ids, on_progress=advance
-                )
-                _mention_ended_calls(source, running)
-                return count
-
-            return change.on_deliveries(
-                source,
-                skip_deliveries,
-                message_ids=message_ids,
-                where=where,
-                select_all=select_all,
-                on_no_match=on_no_match,
+        if message_ids:
+            selection = select_by_id(scope, message_ids, include_skipped=False, statuses=UNFINISHED)
+        else:
+            selection = select_by_filter(
+                scope, where, include_skipped=False, include_retrying=False
             )
-        return change.on_dead_letters(
-            operations,
-            lambda ids, done: operations.skip(
-                ids, by=actor, reason=reason, retrying=bool(message_ids), on_progress=done
-            ),
-            message_ids=message_ids,
-            where=where,
-            select_all=select_all,
-            on_no_match=on_no_match,
+            _mention_waiting_jobs(target, source, where)
+        _explain(selection, where, target, scope)
+        left_out = Selection()
+        if subscriber is None:
+            left_out.subscribers, selection.subscribers = selection.subscribers, {}
+        ids = selection.message_ids
+
+        def abandon(advance: Advance) -> int:
+            if isinstance(source, OutboxOperations):
+                return source.skip(
+                    ids, by=actor, reason=reason, retrying=bool(message_ids), on_progress=advance
+                )
+            running = source._running(ids) if message_ids else []  # noqa: SLF001
+            count = source.skip(
+                ids, by=actor, reason=reason, only_failed=not message_ids, on_progress=advance
+            )
+            _mention_ended_calls(source, running)
+            return count
+
+        noun = _noun(selection, scope, by_id=bool(message_ids), retrying=False)
+        changed = change.run(
+            len(ids),
+            functools.partial(selection.describe, noun=noun),
+            abandon,
+            details=_details(selection, scope) | {"needs_subscriber": _by_subscriber(left_out)},
+            cutoff=Cutoff("stored", where.since, where.until),
+            releases_dependents=subscriber is not None,
         )
+    code = report_ignored("message", selection.ignored)
+    for owner, others in left_out.subscribers.items():
+        words = ["--subscriber", owner.name]
+        if target.app is None or group is not None:
+            words += ["--group", owner.group]
+        print_remark(
+            f"error: did not skip {counted(len(others), 'event' if message_ids else _DEAD_LETTER)} "
+            f"{of_owner(owner)}, because that cannot be undone: pass {shlex.join(words)}"
+        )
+    if subscriber is not None and message_ids and changed < len(ids) and not dry_run:
+        raise CommandError(
+            f"{len(ids) - changed} of these events finished first, and were not changed"
+        )
+    return FAILURE if left_out.subscribers else code
+
+
+def _explain(selection: Selection, where: MessageFilter, target: Target, scope: Scope) -> None:
+    """Say what the selection lacks, or why it may be empty."""
+    if scope.is_denied:
+        print_remark("warning: this user may not read the tables of durable subscribers")
+    if selection.skipped_jobs:
+        print_remark(
+            f"not included: {counted(selection.skipped_jobs, 'cancelled or skipped job')}; to "
+            "replay one, pass its id, which `pragmatic-ddd list --status SKIPPED` shows"
+        )
+    elif not selection.message_ids:
+        known_names.mention_for_messages(where, target, scope.source)
+
+
+def _mention_pauses(subscribers: Iterable[DeliveryOperations]) -> None:
+    for subscriber in subscribers:
+        if subscriber.is_paused_by_operator():
+            print_remark(
+                f"subscriber {subscriber.name} is paused by an operator: replayed events wait for "
+                "`pragmatic-ddd subscribers resume`"
+            )
+
+
+def _noun(selection: Selection, scope: Scope, *, by_id: bool, retrying: bool) -> str:
+    """Return the word for the selected rows, which ids and --retrying extend to other states."""
+    if scope.outbox is None or selection.subscribers:
+        return "event" if by_id or retrying else _DEAD_LETTER
+    has_retries = retrying or (by_id and scope.outbox._retries_among(selection.outbox))  # noqa: SLF001
+    return "message" if has_retries else _DEAD_LETTER
+
+
+def _details(selection: Selection, scope: Scope) -> dict[str, object]:
+    source = scope.source
+    return {
+        **({"group": source.group} if isinstance(source, DeliveryOperations) else {}),
+        "message_ids": selection.message_ids,
+        "subscribers": _by_subscriber(selection),
+        "ignored": selection.ignored,
+    }
+
+
+def _by_subscriber(selection: Selection) -> list[dict[str, object]]:
+    return [
+        {"subscriber": owner.name, "group": owner.group, "message_ids": ids}
+        for owner, ids in selection.subscribers.items()
+    ]
 
 
 def _mention_waiting_jobs(

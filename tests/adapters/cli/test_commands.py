@@ -197,10 +197,10 @@ def test_ids_that_are_not_dead_letters_are_reported(cli, store):
     assert (result.code, result.out) == (1, "skipped 1 dead letter\n")
     assert result.err.splitlines() == [
         (
-            "error: message a-1 is SENT, not FAILED; if it failed in a durable subscriber, pass "
-            "--subscriber NAME; for a broker's dead letters, see `pragmatic-ddd dead-letters`"
+            "error: message a-1 is SENT, not FAILED; for a broker's dead letters, see "
+            "`pragmatic-ddd dead-letters`"
         ),
-        "error: message c-1 was not found in the outbox",
+        "error: message c-1 was not found",
     ]
     assert "skipped by ops: test" in store.find("b-1").last_error
     assert "--out-of-order" in cli("replay b-1").err
@@ -369,7 +369,7 @@ def test_a_failing_factory_gives_one_line(cli, module):
     cli("status --app", f"{module}:broken").assert_error(2, f"({module}.py, line {line})")
     cli("status --app", f"{module}:lazy").assert_error(2, "KeyError: 'DATABASE_URL'")
     cli("status --app", f"{module}.py:app").assert_error(2, "shop.app:app for shop/app.py")
-    cli("dead-letters list --app", f"{module}:app").assert_error(2, "run `pragmatic-ddd status`")
+    cli("dead-letters list --app", f"{module}:app").assert_error(2, "list --status failed")
 
 
 def test_status_suggests_the_dead_letters_command_only_for_a_broker(cli, store):

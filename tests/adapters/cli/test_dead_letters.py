@@ -98,6 +98,20 @@ def test_list_and_show_filter_and_remove_nothing(cli, shop, group):
         shop.app.dead_letters.search(MessageFilter(sent_since=dt.datetime.now(dt.UTC)))
 
 
+def test_the_commands_count_the_dead_letters_that_are_not_on_the_broker(cli, shop, group):
+    assert cli("dead-letters list").err == ""
+    outbox = shop.app.store.table
+    with shop.app.store.engine.begin() as connection:
+        connection.execute(outbox.update().filter_by(aggregate_id="a").values(status="FAILED"))
+
+    for command in ("list", "redrive --all --dry-run"):
+        assert "on a broker; the database has 1: run" in cli(f"dead-letters {command}").err
+    assert cli("dead-letters list --json").json["in_database"] == 1
+    without_app = cli(f"dead-letters list --json --broker {shop.url} --group {group}")
+    assert without_app.json["in_database"] is None
+    assert "covers only the dead letters on a broker" in without_app.err
+
+
 def test_redrive_changes_only_what_was_confirmed(cli, shop, group):
     shop.shelves.add("pot")
 

@@ -31,7 +31,7 @@ def test_a_failed_job_is_found_by_its_field_and_shown_as_failed(run, receipts):
 
     assert found.count("\n") == 2
     assert run("list").err == ""
-    assert "not included" in run("list --error mailbox").err
+    assert "mail FAILED ValueError: mailbox" in words(run("list --error mailbox").out)
     for listing in (found, run("list").out):
         assert f"{job_id} failed (mail) shop.send-receipt - order_id=-4711" in words(listing)
         assert "no-key" not in listing
