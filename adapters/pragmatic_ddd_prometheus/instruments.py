@@ -13,8 +13,8 @@
 - A custom store must set ``ClaimedMessage.stored_at`` to report the latency.
 - Change data capture reports no sends or latency. Its lag includes up to a second between
   confirmations, and without read-back also ``offset.flush.interval.ms``.
-- Labels never contain ids. Beyond 500 event types or subscribers per process, counters use
-  ``(other)``.
+- Labels never contain ids. Beyond 500 event types, subscribers or commands per process, counters
+  and histograms use ``(other)``.
 """
 
 import functools
@@ -41,7 +41,8 @@ _LATENCY_BUCKETS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30,
 class Instruments:
     """The collectors of one registry. Thread-safe.
 
-    ``sends`` and ``calls`` return cached series, because ``labels()`` costs more than counting.
+    ``sends``, ``calls`` and ``call_times`` return cached series, because ``labels()`` costs more
+    than counting.
     """
 
     def __init__(self, registry: CollectorRegistry) -> None:
@@ -124,6 +125,28 @@ class Instruments:
             "subscribers, storing and handling each count an outage.",
             ["group", "reason"],
         )
+        self._handler_duration = Histogram(
+            "pragmatic_ddd_handler_duration_seconds",
+            "Duration of a subscriber's call, whether it succeeds or fails. It includes the "
+            "middleware and the handler's commit. A batch is one call.",
+            ["subscriber"],
+            buckets=_LATENCY_BUCKETS,
+            registry=registry,
+        )
+        self._commit_to_handled = Histogram(
+            "pragmatic_ddd_commit_to_handled_seconds",
+            "Time from the transaction that raised an event or enqueued a job to the end of its "
+            "successful call. It includes retries and time as a dead letter.",
+            ["subscriber"],
+            buckets=_LATENCY_BUCKETS,
+            registry=registry,
+        )
+        self.conflicts = counter(
+            "command_conflicts",
+            "Attempts of app.execute that lost to a concurrent transaction. The command is the "
+            "function's name. The result is retried, or failed if the caller got the error.",
+            ["command", "result"],
+        )
         self.timeouts = counter(
             "handler_timeouts", "Calls that exceeded their timeout.", ["subscriber"]
         )
@@ -188,9 +211,11 @@ class Instruments:
         for path in (PublishPath.EAGER, PublishPath.RELAY):
             self.leases_lost.labels(path)  # start at zero, so that rate() sees the first loss
         self.event_types = BoundedLabel("event_type")
+        self.commands = BoundedLabel("command")
         self._subscribers = BoundedLabel("subscriber")
         self.sends = functools.lru_cache(_CACHED_SERIES)(self._send_series)
         self.calls = functools.lru_cache(_CACHED_SERIES)(self._call_series)
+        self.call_times = functools.lru_cache(_CACHED_SERIES)(self._time_series)
 
     def _send_series(self, event_type: str, path: str) -> Series:
         labels = self.event_types.value(event_type), path
@@ -207,6 +232,10 @@ class Instruments:
             failed=self._calls.labels(*labels, "failure"),
             dead_letters=self._consumer_dead_letters.labels(*labels),
         )
+
+    def _time_series(self, subscriber: str) -> tuple[Histogram, Histogram]:
+        label = self._subscribers.value(subscriber)
+        return self._handler_duration.labels(label), self._commit_to_handled.labels(label)
 
 
 @attrs.frozen(kw_only=True)

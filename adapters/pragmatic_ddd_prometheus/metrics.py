@@ -135,6 +135,22 @@ class PrometheusMetrics(IEventMetrics):
         """Add time during which a consumer's messages were held up."""
         self._instruments.stalled.labels(group, reason).inc(seconds)
 
+    def subscriber_call_timed(
+        self, subscriber: str, duration: dt.timedelta, latencies: Sequence[dt.timedelta]
+    ) -> None:
+        """Record the duration of a call, and the latency of each event that it has handled."""
+        durations, handled = self._instruments.call_times(subscriber)
+        durations.observe(duration.total_seconds())
+        for latency in latencies:
+            handled.observe(latency.total_seconds())
+
+    def command_conflicted(self, command: str, *, final: bool) -> None:
+        """Count an attempt of a command that has lost to a concurrent transaction."""
+        label = self._instruments.commands.value(command)
+        # Both series are created, so that rate() sees the first failure after a retry.
+        self._instruments.conflicts.labels(label, "retried").inc(not final)
+        self._instruments.conflicts.labels(label, "failed").inc(final)
+
     def handler_timed_out(self, subscriber: str, count: int) -> None:
         """Count calls that have exceeded their timeout."""
         self._instruments.timeouts.labels(subscriber).inc(count)

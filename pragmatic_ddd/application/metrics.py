@@ -84,6 +84,26 @@ def report_stall(metrics: IEventMetrics, group: str, reason: StallReason, second
     _call_optional(metrics, "consumer_stalled", group, reason, seconds)
 
 
+def report_call_times(
+    metrics: IEventMetrics,
+    subscriber: str,
+    duration: dt.timedelta,
+    latencies: Sequence[dt.timedelta],
+) -> None:
+    """Call ``subscriber_call_timed`` if the class of ``metrics`` defines it."""
+    _call_optional(metrics, "subscriber_call_timed", subscriber, duration, latencies)
+
+
+def wants_call_times(metrics: IEventMetrics) -> bool:
+    """Return whether ``report_call_times`` has any effect."""
+    return callable(getattr(type(metrics), "subscriber_call_timed", None))
+
+
+def report_conflict(metrics: IEventMetrics, command: str, *, final: bool) -> None:
+    """Call ``command_conflicted`` if the class of ``metrics`` defines it."""
+    _call_optional(metrics, "command_conflicted", command, final=final)
+
+
 def report_timeout(metrics: IEventMetrics, subscriber: str, count: int = 1) -> None:
     """Call ``handler_timed_out`` if the class of ``metrics`` defines it."""
     _call_optional(metrics, "handler_timed_out", subscriber, count)
@@ -131,9 +151,11 @@ def report_unrecognized(metrics: IEventMetrics, group: str) -> None:
     _call_optional(metrics, "message_unrecognized", group)
 
 
-def _call_optional(metrics: IEventMetrics, name: str, *arguments: object) -> None:
+def _call_optional(
+    metrics: IEventMetrics, name: str, *arguments: object, **keywords: object
+) -> None:
     if callable(getattr(type(metrics), name, None)):
         try:
-            getattr(metrics, name)(*arguments)
+            getattr(metrics, name)(*arguments, **keywords)
         except Exception:  # an older class may use the name for something else
             _logger.exception("failed to record metrics with %s", name)

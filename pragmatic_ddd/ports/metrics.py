@@ -46,6 +46,11 @@ class IEventMetrics(Protocol):
     - ``subscriber_backlogs(group: str, backlogs: Sequence[SubscriberBacklog])`` records a periodic
       measurement of all durable subscribers of a group. Each application calls it from one thread
       of its own, which ends at its shutdown.
+    - ``subscriber_call_timed(subscriber: str, duration: timedelta, latencies: list[timedelta])``
+      records one call of a handler. ``latencies`` has the time since each of its events was raised
+      or due, and is empty if the call has failed. Without this method, no call is timed.
+    - ``command_conflicted(command: str, *, final: bool)`` counts an attempt of ``app.execute`` that
+      has lost to a concurrent transaction. ``final`` means that it will not be retried.
     - ``handler_timed_out(subscriber: str, count: int)`` counts calls that exceeded their timeout.
     - ``subscriber_throttled(subscriber: str, seconds: float)`` adds time that a subscriber waits
       for its rate limit.

@@ -11,18 +11,21 @@ the individual steps::
 
 import contextvars
 import enum
+import functools
 import inspect
 import threading
+import time
 from collections.abc import Callable, Collection, Iterable
 from concurrent.futures import Future
 
 import attrs
 
+from pragmatic_ddd.application.call_timing import report_call
 from pragmatic_ddd.application.events.handler_errors import as_failure, is_from_signal
 from pragmatic_ddd.application.events.subscribers import SubscriberRegistry
 from pragmatic_ddd.application.inputs.arguments import implements, of_type
 from pragmatic_ddd.application.logs.log_lines import error_text
-from pragmatic_ddd.application.metrics import NoMetrics, record_metric
+from pragmatic_ddd.application.metrics import NoMetrics, record_metric, wants_call_times
 from pragmatic_ddd.domain.callables import is_true
 from pragmatic_ddd.domain.event_snapshot import snapshot_of
 from pragmatic_ddd.domain.events import DomainEvent
@@ -209,6 +212,8 @@ class Dispatcher:
             if condition is not None and not is_true("condition", condition(event)):
                 return SubscriberOutcome(subscriber, Outcome.NOT_WANTED)
             handler: Callable[[DomainEvent], object] = subscriber.handler
+            if wants_call_times(self.metrics):
+                handler = functools.partial(self._call_timed, subscriber)
             reject_unfinished(handler(event))
         except Exception as error:  # noqa: BLE001  # returned in the outcome
             return SubscriberOutcome(subscriber, Outcome.FAILED, error)
@@ -224,6 +229,16 @@ class Dispatcher:
             if isinstance(error, Exception) or is_from_signal(error):
                 raise
             return SubscriberOutcome(subscriber, Outcome.FAILED, as_failure(error))
+
+    def _call_timed(self, subscriber: Subscriber, event: DomainEvent) -> None:
+        handler: Callable[[DomainEvent], object] = subscriber.handler
+        started_at = time.monotonic()
+        handled = []
+        try:
+            reject_unfinished(handler(event))
+            handled.append(event)
+        finally:
+            report_call(self.metrics, subscriber.code, started_at, handled)
 
 
 def summary(outcomes: Iterable[SubscriberOutcome]) -> str:

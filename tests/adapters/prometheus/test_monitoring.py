@@ -132,6 +132,7 @@ def job():
 @pytest.mark.service("prometheus", "redis")
 def test_an_alert_fires_when_the_broker_stops_and_every_panel_has_data(job, tmp_path):
     metrics = PrometheusMetrics(CollectorRegistry())
+    metrics.command_conflicted("pay_order", final=False)
     broker = urlsplit(servers.redis_url())
 
     def firing(name=".+"):
