@@ -94,6 +94,7 @@ def select_by_id(
     deliveries: dict[str, list[DeliveryKey]] = {message_id: [] for message_id in message_ids}
     for row in scope.deliveries.of_messages(message_ids) if scope.deliveries else ():
         deliveries[row["message_id"]].append(row)
+    entries = scope.outbox._find_all(message_ids) if scope.outbox else {}  # noqa: SLF001
     selection = Selection()
     for message_id, rows in deliveries.items():
         accepted = [row for row in rows if row["status"] in statuses]
@@ -101,8 +102,8 @@ def select_by_id(
         reason: str | None
         if isinstance(scope.source, DeliveryOperations):
             reason = _subscriber_reason(scope.source.name, rows, statuses)
-        elif (entry := scope.source.store.find(message_id)) is not None:
-            reason = _outbox_reason(entry, rows, include_skipped=include_skipped)
+        elif message_id in entries:
+            reason = _outbox_reason(entries[message_id], rows, include_skipped=include_skipped)
         elif rows:
             reason = f"is not a dead letter: it is {_states(rows)}"
         else:

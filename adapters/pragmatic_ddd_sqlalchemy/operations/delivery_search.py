@@ -114,7 +114,11 @@ class DeliverySearch:
     ) -> sa.Select[Any]:
         conditions = FilterSql(self._table, self.subscribers.store.engine.dialect).conditions(where)
         scope = {"consumer_group": self.subscribers.group, "subscriber": self.name}
-        return by_status(self._table, statuses, *columns).where(
+        query = by_status(self._table, statuses, *columns)
+        if self.name is None and DeliveryStatus.DONE in statuses:
+            # That is nearly every row, so the primary key fills a page sooner than the index.
+            query = sa.select(*columns).where(self._table.c.status.in_(list(map(str, statuses))))
+        return query.where(
             *(self._table.c[name] == value for name, value in scope.items() if value is not None),
             *conditions,
         )

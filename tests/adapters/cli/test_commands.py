@@ -19,6 +19,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.testing.messages import a_message, failed
 from pragmatic_ddd_cli import main
+from pragmatic_ddd_cli.terminal import print_table
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, create_sqlite_engine, metadata
 from tests.adapters.sqlalchemy.operations.test_outbox_operations import claim, fail, send
 from tests.support.databases import OutboxDatabase, own_database
@@ -249,6 +250,23 @@ def test_purge_keeps_recent_and_unsent_messages(cli, store):
 
     assert cli("purge --older-than 7d --yes").out == "purged 501 sent or skipped messages\n"
     assert len(cli("list --json").json["messages"]) == 2
+
+
+def test_purge_does_not_count_a_row_that_was_requeued_by_hand(cli, store):
+    send(store, "a-1", "b-1")
+    requeue = store.table.update().filter_by(message_id="a-1").values(status="PENDING")
+    with store.engine.begin() as connection:
+        connection.execute(requeue)
+
+    result = cli("purge --older-than 0s --yes --json").json
+
+    assert (result["matched"], result["changed"]) == (1, 1)
+
+
+def test_a_table_aligns_wide_characters(capsys):
+    print_table(["ID", "NOTE"], [["订单", "a\tb"], ["abcde", None]])
+
+    assert capsys.readouterr().out == "ID     NOTE\n订单   a\\tb\nabcde  -\n"
 
 
 def test_purge_does_not_bypass_an_archive(cli, store, module):

@@ -4,6 +4,7 @@ import datetime as dt
 import json
 
 import pytest
+import sqlalchemy as sa
 
 from tests.adapters.sqlalchemy.operations.shop import DEAD, RETRY
 from tests.adapters.sqlalchemy.operations.test_outbox_operations import fail, send
@@ -134,6 +135,23 @@ def test_replay_changes_only_what_it_selects(run, options, replayed):
         (item["subscriber"], key) for item in result["subscribers"] for key in item["message_ids"]
     } == replayed - {(None, "o-1")}
     assert set(listed(run)) == EVERY_DEAD_LETTER - replayed
+
+
+def test_more_ids_need_no_more_statements(run):
+    def count_statements(ids):
+        statements = []
+
+        def record(*call):
+            statements.append(call)
+
+        sa.event.listen(sa.Engine, "before_cursor_execute", record)
+        try:
+            run("replay --dry-run", *ids)
+        finally:
+            sa.event.remove(sa.Engine, "before_cursor_execute", record)
+        return len(statements)
+
+    assert count_statements(["a1", *map(str, range(50))]) == count_statements(["a1"])
 
 
 def test_replay_takes_the_retries_of_subscribers_only_on_request(run, shop):
