@@ -8,6 +8,7 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
+from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
 from pragmatic_ddd_sqlalchemy.deliveries.selection import by_status
 from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryRow
 from pragmatic_ddd_sqlalchemy.operations.filters import FilterSql, MessageFilter
@@ -95,10 +96,11 @@ class DeliverySearch:
         if only_absent_from_outbox:
             outbox = self.subscribers.store.table
             query = query.where(~sa.exists().where(outbox.c.message_id == columns.message_id))
+        by_index = DeliveryStatus.DONE not in statuses
         # Without "+ 0", the planner may look for unfinished rows along the primary key.
-        order = columns.id if DeliveryStatus.DONE in statuses else columns.id + 0
+        order = columns.id + 0 if by_index else columns.id
         query = query.order_by(order.desc() if newest_first else order).limit(limit)
-        ids = [row["id"] for row in self._read(dict, query)]
+        ids = [row["id"] for row in self._read(dict, query, by_index=by_index)]
         if not ids:
             return []
         rows = self._read(DeliveryRow, sa.select(self._table).where(columns.id.in_(ids)))
@@ -124,10 +126,13 @@ class DeliverySearch:
         )
 
     def _read[RowT: Mapping[str, object]](
-        self, row_type: type[RowT], query: sa.Select[Any]
+        self, row_type: type[RowT], query: sa.Select[Any], *, by_index: bool = False
     ) -> list[RowT]:
         def read(connection: sa.Connection) -> list[RowT]:
-            exists = has_tables([self._table], connection)
-            return as_rows(row_type, connection.execute(query)) if exists else []
+            if not has_tables([self._table], connection):
+                return []
+            if by_index:  # with a large backlog, the planner would scan the finished rows too
+                backend_of(connection.dialect).operations.prefer_indexes(connection)
+            return as_rows(row_type, connection.execute(query))
 
         return self.subscribers.store.internals.transactions.read(read)

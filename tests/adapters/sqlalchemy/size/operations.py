@@ -51,6 +51,7 @@ ROUTINE = [
     f"GET /dead-letters/subscriber?{_BILLING}",
     f"GET /subscriber?{_BILLING}",
     f"GET /subscriber/message?{_BILLING}&id={{sent}}",
+    "replay --all --dry-run",
     "replay dead-1",
     "skip dead-2 --reason test",
     "replay --subscriber billing --aggregate broken-1 --yes",
