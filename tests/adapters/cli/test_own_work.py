@@ -8,6 +8,7 @@ import pytest
 
 from pragmatic_ddd import Job
 from pragmatic_ddd_app import enqueue
+from pragmatic_ddd_cli.targets import Target
 from tests.adapters.app.shop import FAST_RETRIES, Order, Paid, an_app, database
 from tests.adapters.cli.test_commands import cli
 from tests.adapters.redis.conftest import client, gate, group, topic
@@ -41,6 +42,8 @@ def shop(tmp_path, monkeypatch, gate, topic, group):
         app.subscriber("mail", event_type=Mail)(lambda _: shop.handled.append("mailed"))
         monkeypatch.setitem(sys.modules, "own_shop", shop)
         monkeypatch.setenv("PRAGMATIC_DDD_APP", "own_shop:app")
+        # Disposing of the running application's engine would orphan a connection that is in use.
+        monkeypatch.setattr(Target, "close", lambda _: None)
         yield shop
         app.shutdown()
 
