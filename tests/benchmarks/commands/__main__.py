@@ -1,7 +1,7 @@
-"""Times the commands on a database from ``fill``: ``python -m tests.benchmarks.commands [TEXT]``.
+"""Times commands on a database from ``fill``: ``python -m tests.benchmarks.commands [TEXT …]``.
 
 They run in this process, so the figures leave out the imports. Commands that change rows make a
-dry run. ``TEXT`` selects the commands that start with it.
+dry run. Each ``TEXT`` selects the commands that start with it.
 """
 
 import contextlib
@@ -67,7 +67,7 @@ _CHANGES = (
 )
 
 
-def main(prefix: str = "") -> None:
+def main(*prefixes: str) -> None:
     os.environ["PRAGMATIC_DDD_APP"] = "tests.benchmarks.commands.shop:app"
     ids = {
         "event": _first("list --subscriber billing --status failed")["message_id"],
@@ -75,7 +75,7 @@ def main(prefix: str = "") -> None:
         "timer": _first("timers list", "timers")["id"],
     }
     for command in (*_READS, *(f"{change} --dry-run" for change in _CHANGES)):
-        if command.startswith(prefix):
+        if command.startswith(prefixes or ""):
             times: list[float] = []
             while len(times) < _RUNS and sum(times) < _ENOUGH_SECONDS:
                 started = time.perf_counter()
