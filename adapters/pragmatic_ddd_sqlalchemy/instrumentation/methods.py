@@ -82,7 +82,7 @@ _ClassAttribute = Literal[
     "__class__",  # of a session on an engine with an outbox, and of a conflict in its flush
     "class_",  # of a sessionmaker
     "sync_session_class",  # of the application's subclass of AsyncSession
-    "execution_ctx_cls",  # of a SQLite or MySQL dialect
+    "execution_ctx_cls",  # of a dialect
     "statement_compiler",  # of a SQLite dialect
 ]
 

@@ -166,6 +166,56 @@ def test_a_rejected_commit_is_rolled_back_before_the_connection_is_reused(
     engine.dispose()
 
 
+@pytest.mark.parametrize("event", ["do_execute", "do_execute_no_params"])
+def test_a_commit_statement_is_rejected_although_a_listener_would_execute_it(
+    sqlite: InboxDatabase, event: str
+) -> None:
+    @sa.event.listens_for(sqlite.engine, event, named=True)
+    def execute(cursor, statement, parameters=(), **_):
+        cursor.execute(statement, parameters)
+        return True
+
+    def commit(session: Session) -> None:
+        sqlite.write(session, "half")
+        options = {"no_parameters": event == "do_execute_no_params"}
+        session.connection().exec_driver_sql("COMMIT", execution_options=options)
+
+    with pytest.raises(UnitOfWorkError, match="would commit the handler's transaction early"):
+        sqlite.message_inbox().handle(an_arrival(), commit)
+
+    assert _nothing_happened(sqlite)
+
+
+def test_a_handler_must_not_commit_after_its_connection_has_reconnected(
+    sqlite: InboxDatabase,
+) -> None:
+    def reconnect_and_commit(session: Session) -> None:
+        connection = session.connection()
+        connection.invalidate()
+        connection.rollback()
+        connection.exec_driver_sql("CREATE TABLE unmarked (id INTEGER)")
+        connection.commit()
+
+    with pytest.raises(UnitOfWorkError, match="the handler must not commit"):
+        sqlite.message_inbox().handle(an_arrival(), reconnect_and_commit)
+
+    assert not sa.inspect(sqlite.engine).has_table("unmarked")
+
+
+def test_the_next_user_of_a_handlers_pooled_connection_can_commit(sqlite: InboxDatabase) -> None:
+    sqlite.engine.dispose()  # the pool then has only the handler's connection
+
+    def close_and_use_the_pool(session: Session) -> None:
+        session.close()
+        with sqlite.sessions.begin() as other:
+            sqlite.write(other, "other")
+
+    with pytest.raises(UnitOfWorkError, match="has ended the transaction"):
+        sqlite.message_inbox().handle(an_arrival(), close_and_use_the_pool)
+
+    assert sqlite.committed_effects() == ["other"]
+
+
 def test_a_two_phase_session_is_rejected(sqlite: InboxDatabase) -> None:
     sessions = sessionmaker(sqlite.engine, twophase=True)
 
