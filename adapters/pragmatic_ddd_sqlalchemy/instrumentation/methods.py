@@ -2,6 +2,7 @@
 
 import functools
 import inspect
+import threading
 from collections.abc import Callable, Mapping
 from typing import Any, Literal
 
@@ -87,6 +88,8 @@ _ClassAttribute = Literal[
 ]
 
 _CHAIN = "_pragmatic_ddd_chain"  # an attribute of a wrapper
+# Threads that run their first handlers may wrap the same method, and one would lose its callback.
+_wrapping = threading.RLock()
 
 
 @attrs.define(eq=False)
@@ -114,10 +117,11 @@ def wrap_method(owner: object, name: WrappedMethod, callback: Callable[..., obje
         name: The method.
         callback: It must be async if the method is.
     """
-    chain = _chain_of(getattr(owner, name))
-    if chain is None:
-        chain = _install_wrapper(owner, name, is_async=inspect.iscoroutinefunction(callback))
-    chain.call = functools.partial(callback, chain.call)
+    with _wrapping:
+        chain = _chain_of(getattr(owner, name))
+        if chain is None:
+            chain = _install_wrapper(owner, name, is_async=inspect.iscoroutinefunction(callback))
+        chain.call = functools.partial(callback, chain.call)
 
 
 def is_wrapped(owner: object, name: WrappedMethod) -> bool:
