@@ -26,20 +26,20 @@ _BUDGETS = {
     "postgresql": {
         "command": Budget(calls=1523, statements=3),
         "delivery": Budget(calls=756, statements=1),
-        "handler": Budget(calls=1216, statements=2),
+        "handler": Budget(calls=1162, statements=2),
     },
     "mariadb": {
         "command": Budget(calls=1650, statements=4),
         "claim": Budget(calls=350, statements=1),
         "send": Budget(calls=67, statements=0),
         "delivery": Budget(calls=925, statements=5),
-        "handler": Budget(calls=1303, statements=3),
+        "handler": Budget(calls=1159, statements=3),
         "release": Budget(calls=617, statements=2),
     },
     "sqlite": {
         "command": Budget(calls=1401, statements=4),
         "delivery": Budget(calls=1301, statements=9),
-        "handler": Budget(calls=1355, statements=3),
+        "handler": Budget(calls=1339, statements=3),
     },
 }
 # A command needs 4% more calls with SQLAlchemy 2.0. Otherwise, versions differ by up to 2%.
