@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 
 import sqlalchemy as sa
 
+from pragmatic_ddd import _test_run
 from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.application.durable.scheduler import DeliveryScheduler
 from pragmatic_ddd.application.metrics import record_metric
@@ -49,7 +50,9 @@ class JobStorage:
     @contextlib.contextmanager
     def enabled(self) -> Iterator[None]:
         """Store jobs during a block, if this process may. Otherwise, they pass a sender."""
-        if self._declared and self._has_plain_store() and self._may_insert():
+        # A test without a tester gets advice about the rows that it has left in the outbox.
+        is_wanted = self._declared and not _test_run.takes_no_roles
+        if is_wanted and self._has_plain_store() and self._may_insert():
             self._jobs.storage = self
         try:
             yield
