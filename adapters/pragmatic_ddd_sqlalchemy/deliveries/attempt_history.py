@@ -13,11 +13,12 @@ A stored text may also be a plain traceback.
 
 The text lists the last five failed attempts, in lines of up to 400 characters, and has at most
 20,000 characters in all. Consecutive failures that use no attempt share one line, which shows the
-latest. A replay keeps the lines, and counts from 1 again. They are removed when the delivery is
-done, erased or purged.
+latest. A replay keeps the lines, and counts from 1 again, which that attempt's line says. They are
+removed when the delivery is done, erased or purged.
 """
 
 import datetime as dt
+import re
 
 from pragmatic_ddd.ports.deliveries import DeliveryResult
 from pragmatic_ddd_sqlalchemy.rows import truncated
@@ -25,6 +26,7 @@ from pragmatic_ddd_sqlalchemy.rows import truncated
 MAX_TRACEBACK_LENGTH = 20_000
 
 _HEADING = "Recent attempts:\n"
+_COUNTED = re.compile(r"  attempt \d+ at ")
 _MAX_ATTEMPTS = 5
 _MAX_LINE_LENGTH = 400
 
@@ -39,7 +41,8 @@ def with_attempt(stored: str | None, attempt: int, now: dt.datetime, result: Del
     if lines and not result.counted and lines[-1].startswith(label):
         lines.pop()
     error = " ".join(result.error.split())
-    lines.append(f"{label}{now:%Y-%m-%dT%H:%M:%SZ}: {error}")
+    note = " (after a replay)" if attempt == 1 and any(map(_COUNTED.match, lines)) else ""
+    lines.append(f"{label}{now:%Y-%m-%dT%H:%M:%SZ}{note}: {error}")
     history = _HEADING + "".join(f"{_shortened(line)}\n" for line in lines[-_MAX_ATTEMPTS:])
     if result.traceback:
         history += "\n"

@@ -39,7 +39,7 @@ def test_the_errors_outlive_retries_and_a_replay_until_the_delivery_is_done(shop
         "Recent attempts:\n"
         "  attempt 1 at TIME: né\N{REPLACEMENT CHARACTER} 🙂\n"
         "  attempt 2 at TIME: HTTP 503\n"
-        "  attempt 1 at TIME: timeout\n"
+        "  attempt 1 at TIME (after a replay): timeout\n"
         "\nthird\n\nend"
     )
     finish(shop.store, claim(shop.store))
