@@ -17,7 +17,7 @@ from pragmatic_ddd.application.inputs.arguments import check_type, safe_repr
 from pragmatic_ddd.errors import PragmaticError
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_app.display import without_passwords
-from pragmatic_ddd_console import security
+from pragmatic_ddd_console import live_updates, security
 from pragmatic_ddd_console.catalogue_page import CataloguePage
 from pragmatic_ddd_console.dead_letters import ConsumerSide, DeadLetterPages, OutboxSide
 from pragmatic_ddd_console.failed_page import FailedPage
@@ -43,7 +43,7 @@ from pragmatic_ddd_sqlalchemy.operations import (
 
 _logger = get_logger(__name__)
 
-_STATIC = {"console.css": "text/css", "icon.svg": "image/svg+xml"}
+_STATIC = {"console.css": "text/css", "icon.svg": "image/svg+xml", "live.js": "text/javascript"}
 
 
 class Console:
@@ -115,7 +115,7 @@ class Console:
             }
         )
         database = Workers("database", self._menu.refresh)
-        subscriber_pages = SubscriberPages(subscribers, database)
+        subscriber_pages = SubscriberPages(subscribers, operations.database_time, database)
         history_page = HistoryPage(
             HistoryOperations(subscribers or SubscriberOperations(operations.store)),
             operations.database_time,
@@ -168,6 +168,8 @@ class Console:
             problem = "An unexpected error occurred. The server's log has the details."
             response = visit.error(HTTPStatus.INTERNAL_SERVER_ERROR, problem)
         response.headers.update(security.HEADERS)
+        if visit.is_live:
+            response.headers["Content-Security-Policy"] = live_updates.policy()
         response.headers.setdefault("Cache-Control", "no-store")
         await response(scope, receive, send)
 

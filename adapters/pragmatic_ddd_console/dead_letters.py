@@ -2,11 +2,12 @@
 
 import contextlib
 import datetime as dt
+import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from http import HTTPStatus
-from typing import Any
+from typing import Any, NamedTuple
 
 import attrs
 from starlette.exceptions import HTTPException
@@ -28,8 +29,10 @@ from pragmatic_ddd_sqlalchemy.operations import (
     DeliveryOperations,
     MessageFilter,
     OutboxOperations,
+    SubscriberOperations,
     group_by_error,
 )
+from pragmatic_ddd_sqlalchemy.operations.status_counts import count_by_status
 
 _audit = get_logger("pragmatic_ddd.console.audit")
 
@@ -48,6 +51,20 @@ class Listing:
     letters: Sequence[DeadLetterSummary]
     is_truncated: bool = False
     group: str | None = None
+
+
+class Change(NamedTuple):
+    """The result of an action.
+
+    Attributes:
+        changed: The number of messages that it has changed.
+        already: The number that were in the requested state before.
+        at: The database's time after it, for a subscriber's replay.
+    """
+
+    changed: int
+    already: int
+    at: dt.datetime | None = None
 
 
 @attrs.frozen
@@ -74,11 +91,15 @@ class OutboxSide:
             ]
         )
 
-    def change(self, action: str, ids: Sequence[str], actor: str, reason: str) -> int:
-        """Run an action, and return the number of dead letters that it changed."""
+    def change(self, action: str, ids: Sequence[str], actor: str, reason: str) -> Change:
+        """Run an action."""
         if action == "skip":
-            return self.operations.skip(ids, by=actor, reason=reason)
-        return self.operations.replay(ids)
+            changed = self.operations.skip(ids, by=actor, reason=reason)
+        else:
+            changed = self.operations.replay(ids)
+        store = self.operations.store
+        counts = count_by_status(store, store.table, ids)
+        return Change(changed, _already(action, counts, changed))
 
 
 @attrs.frozen
@@ -89,6 +110,8 @@ class SubscriberSide:
     """
 
     subscriber: Callable[[], DeliveryOperations]
+    operations: SubscriberOperations
+    now: Callable[[], dt.datetime]
     only_failed: bool = True
     name = "subscriber"
     actions = ("replay", "skip")
@@ -113,13 +136,23 @@ class SubscriberSide:
         ]
         return Listing(letters, group=subscriber.group)
 
-    def change(self, action: str, ids: Sequence[str], actor: str, reason: str) -> int:
-        """Run an action, and return the number of deliveries that it changed."""
+    def change(self, action: str, ids: Sequence[str], actor: str, reason: str) -> Change:
+        """Run an action."""
+        subscriber = self.subscriber()
         if action == "skip":
-            return self.subscriber().skip(
-                ids, by=actor, reason=reason, only_failed=self.only_failed
-            )
-        return self.subscriber().replay(ids)
+            changed = subscriber.skip(ids, by=actor, reason=reason, only_failed=self.only_failed)
+            at = None
+        else:
+            changed = subscriber.replay(ids)
+            at = self.now()
+        counts = count_by_status(
+            self.operations.store,
+            self.operations.tables.deliveries,
+            ids,
+            consumer_group=subscriber.group,
+            subscriber=subscriber.name,
+        )
+        return Change(changed, _already(action, counts, changed), at)
 
 
 @attrs.frozen
@@ -127,6 +160,7 @@ class ConsumerSide:
     """The dead letters of an application's consumer group. The methods block."""
 
     app: Application[Any] | None
+    _lock: threading.Lock = attrs.field(factory=threading.Lock, init=False)
     name = "consumers"
     actions = ("redrive", "discard")
     detail_path = "/dead-letters/consumers/letter"
@@ -158,9 +192,12 @@ class ConsumerSide:
                     break
         return Listing(found, group=queue.group)
 
-    def change(self, action: str, ids: Sequence[str], actor: str, reason: str) -> int:
-        """Run an action, and return the number of dead letters that it changed."""
-        return self.queue().discard(ids) if action == "discard" else self.queue().redrive(ids)
+    def change(self, action: str, ids: Sequence[str], actor: str, reason: str) -> Change:
+        """Run an action."""
+        queue = self.queue()
+        with self._lock:  # the two requests of a double click would each send a copy
+            changed = queue.discard(ids) if action == "discard" else queue.redrive(ids)
+        return Change(changed, len(ids) - changed)
 
     @property
     def obstacle(self) -> str | None:
@@ -225,7 +262,7 @@ class DeadLetterPages:
         ids = _ids(visit.request.query_params.getlist("id"), _MAX_SELECTED)
         group = visit.query("group")
         if not ids and not group:
-            raise bad_request("No dead letter is selected. Go back and select at least one.")
+            return visit.redirect(self._path, selected="none", **visit.filter_query)
         listing = self.side.find(ids) if ids else self.side.read(where)
         letters = listing.letters
         if not ids and group != "all":
@@ -259,23 +296,28 @@ class DeadLetterPages:
             raise bad_request("No dead letter is selected.")
         if len(reason) > MAX_REASON_LENGTH or (action == "skip" and not reason):
             raise bad_request(f"A skip needs a reason of 1 to {MAX_REASON_LENGTH} characters.")
-        changed = await self.workers.change(lambda: self._audited(visit, action, ids, reason))
-        result = {"done": action, "changed": changed, "of": len(ids)}
+        change = await self.workers.change(lambda: self._audited(visit, action, ids, reason))
+        result = {
+            "done": action,
+            "changed": change.changed,
+            "already": change.already or None,
+            "of": len(ids),
+            "at": change.at and change.at.isoformat(),
+        }
         if visit.query("back") == "job":
-            subscriber = visit.query("subscriber")
-            return visit.redirect("/message", id=ids[0], subscriber=subscriber, **result)
+            return visit.redirect("/message", id=ids[0], **visit.scope, **result)
         if len(ids) == 1 and not isinstance(self.side, ConsumerSide):
             return visit.redirect(self.side.detail_path, id=ids[0], **result)
-        return visit.redirect(self._path, **result)
+        return visit.redirect(self._path, **visit.filter_query, **result)
 
-    def _audited(self, visit: Visit, action: str, ids: Sequence[str], reason: str) -> int:
+    def _audited(self, visit: Visit, action: str, ids: Sequence[str], reason: str) -> Change:
         with audit(visit, action, self.side.name) as log:
             for start in range(0, len(ids), _IDS_PER_LOG_LINE):  # first, in case the process dies
                 part = ids[start : start + _IDS_PER_LOG_LINE]
                 log(f"requested for {part!r}" + (reason and f", reason {reason!r}"))
-            changed = self.side.change(action, ids, visit.actor, reason)
-            log(f"changed {changed} of {len(ids)} {visit.noun}s")
-        return changed
+            change = self.side.change(action, ids, visit.actor, reason)
+            log(f"changed {change.changed} of {len(ids)} {visit.noun}s")
+        return change
 
     def _action(self, action: str) -> str:
         if action not in self.side.actions:
@@ -298,6 +340,13 @@ def audit(visit: Visit, action: str, side: str) -> Iterator[Callable[[str], None
     except Exception as error:
         _audit.warning("%s: failed with %s", what, type(error).__name__)
         raise
+
+
+def _already(action: str, counts: Counter[str], changed: int) -> int:
+    """After a replay, a message that is not skipped has had its new attempt, or will have it."""
+    skipped = counts[DeliveryStatus.SKIPPED]
+    as_requested = skipped if action == "skip" else counts.total() - skipped
+    return max(as_requested - changed, 0)
 
 
 def _entry_summary(entry: OutboxEntry | DeliveryEntry, at: dt.datetime | None) -> DeadLetterSummary:

@@ -60,7 +60,7 @@ class OutboxPages:
     def _overview(self, visit: Visit) -> Response:
         window = visit.choice("window", _WINDOWS) or "15min"
         status = self.operations.status(limit=5)
-        subscribers = self.subscribers.readable(1)
+        subscribers = self.subscribers.readable(1, lists_blocked=False)
         timers = None if self.timers is None else if_permitted(self.timers.backlog)
         destination = None
         if self.app is not None and recorded_destination(self.app.store) is not None:
@@ -68,6 +68,7 @@ class OutboxPages:
         problems = find_problems(
             status, subscribers or (), timers, gaps=self._gaps(), destination=destination
         )
+        dead_letters = self.operations.dead_letters(limit=1) if status.failed else []
         shows_sent = visit.choice("chart", ["sent"]) is not None
         intervals = self._activity(_WINDOWS[window], [] if shows_sent else subscribers or [])
         return visit.render(
@@ -76,6 +77,8 @@ class OutboxPages:
             subscribers=subscribers,
             verb="handled" if subscribers and not shows_sent else "sent",
             problems=problems,
+            has_consumer=self.app is not None and self.app.internals.has_consumer(),
+            oldest_dead_letter=next(iter(dead_letters), None),
             uses_cdc=self.operations.store.mode is not OutboxMode.RELAY,
             intervals=intervals,
             throughput=throughput_chart(intervals),

@@ -10,14 +10,20 @@ from urllib.parse import urlencode
 
 import attrs
 import jinja2
+from markupsafe import Markup
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 
 from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.domain.events import is_default_job_key
-from pragmatic_ddd_app import display
-from pragmatic_ddd_console import security, text
+from pragmatic_ddd_console import live_updates, security, text
+from pragmatic_ddd_console.action_results import (
+    PARTICIPLES,
+    ActionResult,
+    Notice,
+    outcome_of_replay,
+)
 from pragmatic_ddd_console.menu import Menu
 from pragmatic_ddd_sqlalchemy.operations import JobView, MessageFilter
 from pragmatic_ddd_sqlalchemy.operations.filters import parse_instant
@@ -28,13 +34,6 @@ Routes = dict[tuple[str, str], Page]
 _KEYS = ("event_type", "aggregate_type", "aggregate_id", "error")
 _TIMES = ("since", "until")
 _SCOPE = ("subscriber", "consumer_group")
-_RESULT = ("done", "changed", "of", "subscriber", "result")
-_PARTICIPLES = {
-    "replay": "Replayed",
-    "skip": "Skipped",
-    "redrive": "Redrove",
-    "discard": "Discarded",
-}
 
 
 @functools.cache
@@ -84,6 +83,7 @@ class Visit:
         actor: The operator's name; empty before authentication.
         service: The service's name; empty before authentication.
         form: The fields of a POST request, once its origin and CSRF token have been checked.
+        is_live: Whether the page has called ``live_script``.
     """
 
     request: Request
@@ -93,6 +93,7 @@ class Visit:
     actor: str = ""
     service: str = ""
     form: Mapping[str, str] = attrs.field(factory=dict)
+    is_live: bool = False
 
     @property
     def path(self) -> str:
@@ -111,7 +112,8 @@ class Visit:
     @property
     def result_query(self) -> dict[str, str]:
         """The query parameters that describe the result of an action."""
-        return {name: value for name in _RESULT if (value := self.query(name))}
+        names = ("done", "changed", "of", "subscriber", "result")
+        return {name: value for name in names if (value := self.query(name))}
 
     @property
     def scope(self) -> dict[str, str]:
@@ -124,17 +126,23 @@ class Visit:
         return "event" if self.query("subscriber") else "dead letter"
 
     @property
-    def result(self) -> str | None:
-        """The result of the action that redirected to this page."""
-        action = self.choice("done", _PARTICIPLES)
+    def result(self) -> Notice | None:
+        """The result of the action that redirected to this page. After a replay, it blocks."""
+        action = self.choice("done", PARTICIPLES)
         if action is None:
             return None
-        changed, confirmed = self.number("changed") or 0, self.number("of") or 0
-        result = f"{_PARTICIPLES[action]} {display.counted(changed, self.noun)}."
-        if changed < confirmed:
-            cause = "claimed or resolved" if self.query("subscriber") else "resolved"
-            result += f" Not changed: {confirmed - changed:,}, probably {cause} in the meantime."
-        return result
+        outcome = None
+        if action == "replay" and (message_id := self.query("id")):
+            owner = self.query("consumer_group"), self.query("subscriber")
+            for job in self.jobs([message_id]).values():
+                outcome = outcome_of_replay(job, *owner, self._time("at"))
+        return ActionResult(
+            action=action,
+            noun=self.noun,
+            confirmed=self.number("of") or 0,
+            changed=self.number("changed") or 0,
+            already=self.number("already") or 0,
+        ).notice(outcome)
 
     def query(self, name: str) -> str:
         """Return a parameter, or an empty string. No stored id ends with a space."""
@@ -186,6 +194,20 @@ class Visit:
     def redirect(self, path: str, /, **query: object) -> Response:
         """Redirect to a page."""
         return RedirectResponse(self.url(path, **query), HTTPStatus.SEE_OTHER)
+
+    def url_with(self, **changes: object) -> str:
+        """Return the address of this page with some other parameters."""
+        return self.url(self.path, **{**self.request.query_params, **changes})
+
+    def live_script(self, seconds: int) -> Markup:
+        """Return the element that makes the page update itself, unless that has been paused."""
+        if self.query("paused"):
+            return Markup()
+        self.is_live = True
+        digest = live_updates.script_hash()
+        element = Markup('<script src="{}" integrity="{}" data-seconds="{}" defer></script>')
+        # With the hash in the address, a browser does not use the script of an earlier release.
+        return element.format(self.url("/live.js", hash=digest), digest, seconds)
 
     def render(self, template: str, /, **values: object) -> Response:
         """Render a page."""

@@ -5,13 +5,14 @@ import datetime as dt
 import hashlib
 import json
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 
 import attrs
 from markupsafe import Markup
 
 from pragmatic_ddd._plain_text import escape_controls
 from pragmatic_ddd_app.display import counted, duration, number, without_preamble
+from pragmatic_ddd_sqlalchemy.operations.jobs.fields import summary_of
 from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
 
 _MAX_PAYLOAD_BYTES = 64_000
@@ -56,6 +57,12 @@ def shortened(value: str, length: int = 200) -> str:
 def cause(error: str | None) -> str:
     """Return an error without its preamble. Advice can be anywhere, so a stored one is not cut."""
     return shortened(without_preamble(error or "No error was recorded"), MAX_ERROR_LENGTH)
+
+
+def flat_summary(fields: Mapping[str, object] | None) -> str:
+    """Return the first fields that are not objects or arrays, on one short line."""
+    pairs = (fields or {}).items()
+    return summary_of({name: value for name, value in pairs if not isinstance(value, dict | list)})
 
 
 def instant(value: dt.datetime | None) -> str:
@@ -113,6 +120,7 @@ FILTERS: dict[str, Callable[..., object]] = {
         digest,
         duration,
         encoded_id,
+        flat_summary,
         instant,
         lines,
         number,
