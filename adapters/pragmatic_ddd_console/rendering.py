@@ -110,12 +110,6 @@ class Visit:
         return {name: value for name in (*_KEYS, *_TIMES) if (value := self.query(name))}
 
     @property
-    def result_query(self) -> dict[str, str]:
-        """The query parameters that describe the result of an action."""
-        names = ("done", "changed", "of", "subscriber", "result")
-        return {name: value for name in names if (value := self.query(name))}
-
-    @property
     def scope(self) -> dict[str, str]:
         """The query parameters that name a durable subscriber, on one of its pages."""
         return {name: self.query(name) for name in _SCOPE} if _is_scoped(self.path) else {}
