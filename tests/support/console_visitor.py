@@ -35,8 +35,21 @@ class Visitor:
 
     def submit(self, page, headers=None, **fields):
         """Send the page's POST form."""
-        action = re.search(r'method="post" action="([^"]*)"', page.text)[1]
-        return self.post(html.unescape(action), data=form_of(page) | fields, headers=headers)
+        return self.post(_action_of(page), data=form_of(page) | fields, headers=headers)
+
+    def submit_twice(self, page, **fields):
+        """Send it twice at once, as a double click does, and return the sorted results."""
+
+        async def send():
+            data = form_of(page) | fields
+            posts = (self.client.post(_action_of(page), data=data) for _ in range(2))
+            return await asyncio.gather(*posts)
+
+        return sorted(notice_of(result)[1] for result in asyncio.run(send()))
+
+
+def _action_of(page):
+    return html.unescape(re.search(r'method="post" action="([^"]*)"', page.text)[1])
 
 
 def visitor_of(source, **options):
@@ -51,6 +64,11 @@ def form_of(page):
 
 def text_of(page):
     return " ".join(html.unescape(re.sub(r"<[^>]*>", " ", page.text)).split())
+
+
+def notice_of(page):
+    """Return the style and the text of an action's result."""
+    return re.search(r'class="notice (\w*)" role="status">([^<]*)', page.text).groups()
 
 
 def dead_letter(store, message_id, *, error="refused", **message):

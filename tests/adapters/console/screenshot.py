@@ -18,7 +18,7 @@ def main() -> None:
     with demo() as address, chromium() as browser:
         page = browser.new_page(viewport={"width": _WIDTH, "height": _HEIGHT})
         page.goto(address)
-        for failure in ("td a.bad", "td a.warn"):  # the page reloads by itself
+        for failure in ("td a.bad", "td a.warn"):  # the page updates by itself
             page.locator(failure).first.wait_for(timeout=60_000)
         page.reload()
         page.emulate_media(media="screen", color_scheme="light")

@@ -117,11 +117,7 @@ def test_a_failed_receipt_is_found_read_and_replayed_with_four_clicks(browser, r
         page = context.new_page()
         page.goto(address)
 
-        # The click into the search box stops the reloads, which would erase the text.
-        page.get_by_role("link", name="Pause updates to search").click()
-        page.wait_for_url("**paused=1")
-        expect(page.locator("meta[http-equiv=refresh]")).to_have_count(0)
-        expect(page.get_by_label("Id or fields")).to_be_focused()
+        page.get_by_label("Id or fields").click()
         page.keyboard.type("order_id=4711\n")
         page.get_by_role("link", name="shop.send-receipt").click()
         page.wait_for_url("**/message?*")

@@ -55,6 +55,19 @@ def test_dead_letters_are_grouped_shown_redriven_and_discarded(shop, group, capl
     assert visitor.click(listing, "shop.order.paid").status_code == 404
 
 
+@pytest.mark.parametrize(("label", "done"), [("Redrive 2", "Redrove"), ("Discard 2", "Discarded")])
+def test_a_double_click_acts_once_and_says_so(shop, label, done):
+    shop.shelves.add("pot")
+    visitor = visitor_of(shop.app)
+
+    notices = visitor.submit_twice(visitor.click(visitor.get(CONSUMERS), label))
+
+    assert notices[0].startswith("2 dead letters had already been redriven or discarded.")
+    assert notices[1].startswith(f"{done} 2 dead letters.")
+    assert len(shop.app.dead_letters.search()) == 1
+    eventually(lambda: sorted(shop.packed) == (["a", "b"] if done == "Redrove" else []))
+
+
 def test_a_redrive_of_part_of_an_aggregate_gets_a_warning(shop):
     with shop.app.session() as session, session.begin():
         shop.app.outbox.recorder(session).record("order", "a", Paid(aggregate_id="a", sku="jug"))

@@ -60,7 +60,6 @@ def test_every_list_shows_the_fields_as_text_instead_of_a_generated_key(receipts
         f"/chain?id={job_id}",
         f"/history?aggregate_type={JOB}&aggregate_id=ann",
         f"/subscriber?{MAIL}",
-        f"/subscriber/message?{MAIL}&id={job_id}",
         f"/dead-letters/subscriber?{MAIL}",
     ):
         page = visitor.get(path)

@@ -181,5 +181,5 @@ def test_the_failed_page_shows_when_each_dead_letter_failed(shop):
 
     page = text_of(visitor_of(shop.app).get("/failed"))
 
-    assert "HTTP 503 2026-03-14 15:09:00" in page
-    assert "too large 2026-03-14 16:09:00" in page
+    assert re.search(r"HTTP 503 \S+ \S+ last failed 2026-03-14 15:09:00", page)
+    assert re.search(r"too large \S+ \S+ last failed 2026-03-14 16:09:00", page)

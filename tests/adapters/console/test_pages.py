@@ -13,7 +13,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from pragmatic_ddd import DomainEvent
 from pragmatic_ddd.errors import OutboxStoreError
-from pragmatic_ddd.testing.messages import a_message
+from pragmatic_ddd.testing.messages import A_MINUTE, a_message, delivered
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_console import Console, dead_letters, workers
 from pragmatic_ddd_console.rendering import Visit
@@ -22,7 +22,14 @@ from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.operations import OutboxOperations
 from tests.adapters.sqlalchemy.operations.test_outbox_operations import send
 from tests.support import servers
-from tests.support.console_visitor import Visitor, dead_letter, statuses, text_of, visitor_of
+from tests.support.console_visitor import (
+    Visitor,
+    dead_letter,
+    notice_of,
+    statuses,
+    text_of,
+    visitor_of,
+)
 from tests.support.tcp_gate import TcpGate
 
 OUTBOX = "/dead-letters/outbox"
@@ -47,8 +54,8 @@ def test_the_overview_shows_the_backlog_the_charts_and_what_is_blocked(store):
     for page in (overview, visitor.get("/blocked")):
         row = "order-1 shop.order 2 shop.order.paid Dead letter · 1 attempt no shelf"
         assert row in text_of(page)
-    assert "refresh" in overview.text
-    assert "refresh" not in visitor.click(overview, "Pause updates").text
+    assert "<script" in overview.text
+    assert "<script" not in visitor.click(overview, "Pause updates").text
 
 
 def test_search_filters_and_pages(store):
@@ -109,17 +116,17 @@ def test_a_skip_needs_a_reason_and_stores_the_actor(store):
     assert "Nothing to skip" in visitor.get(str(confirmation.url)).text
 
 
-def test_a_replayed_message_is_followed_for_a_limited_time(store):
+def test_a_replayed_message_is_followed_until_it_is_sent(store):
     dead_letter(store, "m1")
     visitor = visitor_of(store)
-    page = visitor.submit(visitor.click(visitor.get("/blocked"), "Replay"))
 
-    following = html.unescape(re.search(r'content="2; url=([^"]*)"', page.text)[1])
-    last = visitor.get(following.replace("refreshes=1", "refreshes=30"))
+    waiting = visitor.submit(visitor.click(visitor.get("/blocked"), "Replay"))
+    store.mark_sent(delivered(*store.claim_pending(batch_size=1, lease=A_MINUTE)))
+    sent = visitor.get(waiting.url)
 
-    assert "refreshes=2" in visitor.get(following).text
-    assert "Replayed 1 dead letter." in last.text
-    assert "http-equiv" not in last.text
+    assert notice_of(waiting) == ("progress", "Replayed 1 dead letter.")
+    assert notice_of(sent) == ("success", "Replayed 1 dead letter.")
+    assert ("<script" in waiting.text, "<script" in sent.text) == (True, False)
 
 
 def test_pages_are_not_rendered_on_the_event_loop(store, monkeypatch):
@@ -180,7 +187,7 @@ def test_any_id_works_under_a_prefix_and_stays_text(store, name):
     for page in (overview, listing, message, search, confirmation, result):
         assert "<i>" not in page.text
         assert not re.search("[\r\x1b\u202e]", re.sub(r'<input type="text"[^>]*>', "", page.text))
-        for link in re.findall(r'(?:href|src|action)="([^"]*)"', page.text):
+        for link in re.findall(r'(?:href|src|action)="([^"#]*)"', page.text):
             assert link.startswith("/ops/my%20console/")
 
 
@@ -232,7 +239,7 @@ def test_bad_input_gives_a_page_that_names_it(store):
         ("/message/cancel?id=m1", 404, "does not exist"),
         ("/nowhere", 404, "does not exist"),
         (f"{OUTBOX}/confirm?action=discard&group=all", 400, "action must be replay or skip"),
-        (f"{OUTBOX}/confirm?action=replay", 400, "No dead letter is selected"),
+        (f"{OUTBOX}/confirm?action=replay", 200, "Nothing was selected"),
         (f"{OUTBOX}/confirm?action=replay&id=%C3%A9", 400, "An id is malformed"),
         (f"{OUTBOX}/confirm?action=replay&id={encoded_id('gone')}", 200, "Nothing to replay"),
         ("/dead-letters/consumers", 200, "No consumer group"),

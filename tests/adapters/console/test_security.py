@@ -1,6 +1,8 @@
 """Authentication, host names, cross-site requests and read-only mode."""
 
 import asyncio
+import base64
+import hashlib
 
 import anyio
 import pytest
@@ -109,11 +111,17 @@ def test_only_allowed_host_names_are_served(store, visitor):
     assert served(named, "shop.example:443", "localhost") == [True, False]
 
 
-def test_every_response_forbids_scripts_and_framing(visitor):
-    for path in ("/", "/nowhere", "/console.css"):
-        headers = visitor.get(path).headers
-        assert "default-src 'none'" in headers["content-security-policy"]
-        assert "frame-ancestors 'none'" in headers["content-security-policy"]
+def test_every_response_forbids_framing_and_all_scripts_but_that_of_live_updates(visitor):
+    strict = visitor.get("/?paused=1").headers["content-security-policy"]
+    digest = base64.b64encode(hashlib.sha256(visitor.get("/live.js").content).digest()).decode()
+
+    assert "default-src 'none'" in strict
+    assert "frame-ancestors 'none'" in strict
+    assert "script-src" not in strict
+    for path in ("/nowhere", "/console.css", "/failed"):
+        assert visitor.get(path).headers["content-security-policy"] == strict
+    live = visitor.get("/").headers["content-security-policy"]
+    assert live == f"{strict}; script-src 'sha256-{digest}'; connect-src 'self'"
     assert visitor.get("/").headers["cache-control"] == "no-store"
 
 

@@ -54,7 +54,7 @@ def test_a_pause_needs_a_token_and_a_writable_console(shop):
 
     assert visitor.submit(page, csrf="0" * 64).status_code == 403
     assert reader.submit(page).status_code == 403
-    assert "Pause" not in text_of(reader.get(SHIP))
+    assert 'method="post"' not in reader.get(SHIP).text
     paused = visitor.submit(page)
     assert "Paused by an operator" in text_of(paused)
     assert "Active" in text_of(visitor.submit(paused))

@@ -243,9 +243,12 @@ def test_a_running_application_exports_its_consecutive_failures(new_engine):
         eventually(lambda: metrics.registry.get_sample_value(name, labels) == 3)
 
 
-@pytest.mark.parametrize(("result", "badge"), [(RETRY, "Retrying"), (DEAD, "Failing")])
-def test_an_ordinary_subscriber_without_a_recent_success_is_not_shown_as_active(
-    shop, result, badge
+@pytest.mark.parametrize(
+    ("result", "badge", "after_a_success"),
+    [(RETRY, "Retrying", "Retrying"), (DEAD, "Failing", "Has dead letters")],
+)
+def test_an_ordinary_subscriber_with_a_failure_is_not_shown_as_active(
+    shop, result, badge, after_a_success
 ):
     visitor = visitor_of(shop.app)
     shop.fail("a1", result)
@@ -253,7 +256,8 @@ def test_an_ordinary_subscriber_without_a_recent_success_is_not_shown_as_active(
 
     shop.store.store(events("b1"))
     finish(shop.store, claim(shop.store))
-    assert "ship Active" in text_of(visitor.get("/subscribers"))
+    assert f"ship {after_a_success}" in text_of(visitor.get("/subscribers"))
+    assert shop.app.subscribers.status()[0].activity == "active"
 
 
 @pytest.fixture

@@ -112,7 +112,7 @@ def test_an_outage_fails_the_check_and_comes_first_in_the_console(shop, cli):
     check = cli("status --check --database", shop.url)
     assert check.code == 1
     assert f"problem: {problem['problem']}" in check.out
-    assert f"Pause updates {problem['problem']}" in text_of(page)
+    assert f"6 h 1 d {problem['problem']}" in text_of(page)
     assert "<b>" not in page.text
     assert "Failing" not in text_of(page)
     assert visitor.click(page, "The outbox cannot send.").is_success

@@ -50,6 +50,7 @@ ROUTINE = [
     "GET /dead-letters/subscribers",
     f"GET /dead-letters/subscriber?{_BILLING}",
     f"GET /subscriber?{_BILLING}",
+    f"GET /subscriber?{_BILLING}&status=all&aggregate_type=size.order&aggregate_id=order-1",
     f"GET /subscriber/message?{_BILLING}&id={{sent}}",
     "replay --all --dry-run",
     "replay dead-1",
