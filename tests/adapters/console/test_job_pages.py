@@ -60,10 +60,12 @@ def test_every_list_shows_the_fields_as_text_instead_of_a_generated_key(receipts
         f"/chain?id={job_id}",
         f"/history?aggregate_type={JOB}&aggregate_id=ann",
         f"/subscriber?{MAIL}",
+        f"/subscriber/message?{MAIL}&id={job_id}",
         f"/dead-letters/subscriber?{MAIL}",
     ):
         page = visitor.get(path)
-        assert "order_id=-1 details=" in text_of(page), path
+        is_heading = path.startswith("/subscriber/message")
+        assert f"order_id=-1 {'for' if is_heading else 'details='}" in text_of(page), path
         assert "no-key" not in text_of(page).partition("Payload")[0], path
         assert not re.search("<i>|[\x1b\u202e]|>Sent</span>", page.text), path
     assert JOB not in visitor.get("/messages?outcome=failed&error=other").text

@@ -87,4 +87,7 @@ def test_the_overview_shows_a_gap(shop, new_engine):
         async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as client:
             return (await client.get("/")).text
 
-    assert f"pragmatic-ddd topics seek {shop.topic} --to after-gap" in asyncio.run(overview())
+    page = asyncio.run(overview())
+
+    assert f"pragmatic-ddd topics seek {shop.topic} --to after-gap" in page
+    assert "excludes those on the broker" in page
