@@ -80,8 +80,8 @@ def cancel(
 
     What happens to a job
 
-    A job's timer is deleted. Its delivery to a subscriber becomes `SKIPPED` permanently, and
-    `resend` does not repeat it.
+    A job's timer is cancelled, and `show` finds the job with the reason for `durable.retention`.
+    Its delivery to a subscriber becomes `SKIPPED` permanently, and `resend` does not repeat it.
 
     A job's outbox row becomes `SKIPPED`. `replay --out-of-order` requeues it only by its id.
     Without --app, a cron tick looks like a recurring event, which a filter selects.

@@ -24,8 +24,9 @@ from pragmatic_ddd_cli.terminal import (
     print_table,
 )
 from pragmatic_ddd_sqlalchemy.operations import ErasureReport, HistoryOperations, TimelineEvent
+from pragmatic_ddd_sqlalchemy.operations.history.id_search import PARTIAL_SEARCH
 
-cli = typer.Typer(help="Show or erase the events of one aggregate.", rich_markup_mode=None)
+cli = typer.Typer(help="Show the events of an id, or erase an aggregate's.", rich_markup_mode=None)
 
 AggregateType = Annotated[str, typer.Argument(metavar="AGGREGATE_TYPE")]
 AggregateId = Annotated[str, typer.Argument(metavar="AGGREGATE_ID")]
@@ -35,8 +36,8 @@ _INCOMPLETE = "the erasure may be incomplete, so run the command again"
 
 @cli.command()
 def show(
-    aggregate_type: AggregateType,
-    aggregate_id: AggregateId,
+    first: Annotated[str, typer.Argument(metavar="TYPE_OR_ID")],
+    second: Annotated[str | None, typer.Argument(metavar="[ID]")] = None,
     *,
     limit: options.Limit = 50,
     offset: Annotated[int, typer.Option(min=0, help="Leave out this many newest events.")] = 0,
@@ -46,22 +47,32 @@ def show(
     table: options.Table = None,
     as_json: options.Json = False,
 ) -> None:
-    """Show an aggregate's events, their deliveries and its timers.
+    """Show an id's events, their deliveries, its timers and its sagas.
 
-    It includes the archive. Without an index on `aggregate_id`, it scans the outbox. --json adds
-    the payloads.
+    With only an id, it shows everything that has this aggregate id or key: own and received events,
+    jobs, timers and saga timeouts. It adds the jobs that have the id in a field whose name ends in
+    `_id`. It reads all unfinished work, but only about 100,000 of each table's newest
+    finished rows, and the older ones that an index leads to. A remark says if it has reached a
+    limit.
 
-    For a saga, pass its name and key. For a renamed aggregate, run the command once for each name.
-    For received messages without an aggregate type, pass an empty string. It exits with 1 if no
-    table has the aggregate.
+    With a type before the id, it shows all rows of that one aggregate. Without an index on
+    `aggregate_id`, it then scans the outbox. For a saga, pass its name and key. For received
+    messages without an aggregate type, pass an empty string.
 
-    An event is shown as `RECEIVED` if it has deliveries, but no row in the outbox or the archive.
-    The JSON result has `events`, `timers`, `total` and `next_offset`.
+    It includes the archive, and exits with 1 if it finds nothing. An event is shown as `RECEIVED`
+    if it has deliveries, but no row in the outbox or the archive. A saga's timeout is `FIRED`.
+
+    --json adds the payloads. Its result has `events`, `timers`, `cancelled_timers`, `sagas`,
+    `total`, `next_offset` and `is_partial`.
     """
+    aggregate_type = None if second is None else first
+    aggregate_id = first if second is None else second
     with opened(app, database, table) as target, _checking_arguments():
         history = HistoryOperations(target.subscribers(group))
         timeline = history.timeline(aggregate_type, aggregate_id, limit=limit, offset=offset)
-        if not (timeline.total or timeline.timers):
+        if timeline.is_partial:
+            print_remark(PARTIAL_SEARCH)
+        if timeline.is_empty:
             raise _not_found(target, aggregate_type, aggregate_id)
     if as_json:
         print_json(attrs.asdict(timeline))
@@ -71,9 +82,13 @@ def show(
         ["TIME", "EVENT / SUBSCRIBER", "STATUS", "VERSION", "MESSAGE ID", "NOTE"],
         [row for event in timeline.events for row in _rows_of(event, has_groups=len(groups) > 1)],
     )
-    if timeline.timers:
+    if timers := timeline.timers + timeline.cancelled_timers:
         print_line()
-        views.print_timers(timeline.timers)
+        views.print_timers(timers)
+    if timeline.sagas:
+        print_line()
+        print_table(["SAGA", "KEY", "STATUS"], [attrs.astuple(saga) for saga in timeline.sagas])
+        print_remark("for a saga's state, run `pragmatic-ddd sagas show SAGA KEY`")
     if timeline.next_offset is not None:
         print_remark(f"{timeline.total} events; older ones: --offset {timeline.next_offset}")
 
@@ -104,7 +119,7 @@ def erase(
     Without an index on `aggregate_id`, it scans the outbox. It does not reach brokers, logs,
     backups or your own tables.
 
-    It takes the same arguments as `history show`. If it is interrupted, run it again. The JSON
+    It takes a type and an id, as `history show` does. If it is interrupted, run it again. The JSON
     result has `rows` by table, `unfinished`, `not_erased`, `is_known`, `aggregate_id` and
     `dry_run`.
 
@@ -117,7 +132,7 @@ def erase(
     an unconfirmed event from the database's log.
 
     The database user needs SELECT and UPDATE on the outbox, the archive and the `durable_…` tables,
-    and DELETE on `durable_timer` and `durable_queue`.
+    and DELETE on `durable_timer`, `durable_cancellation` and `durable_queue`.
     """
     with opened(app, database, table) as target, _checking_arguments():
         if target.app is not None:  # MySQL hides a table without a grant, which would be left out
@@ -168,7 +183,8 @@ def _counted(rows: int) -> str:
 
 
 def _rows_of(event: TimelineEvent, *, has_groups: bool) -> Iterator[list[object]]:
-    status = str(event.status or "RECEIVED")
+    is_timeout = any(delivery.subscriber == event.aggregate_type for delivery in event.deliveries)
+    status = str(event.status or ("FIRED" if is_timeout else "RECEIVED"))
     if event.is_erased:
         status = "ERASED"
     elif event.is_unconfirmed:
@@ -180,11 +196,16 @@ def _rows_of(event: TimelineEvent, *, has_groups: bool) -> Iterator[list[object]
     for delivery in event.deliveries:
         name = f"{delivery.subscriber} of {delivery.group}" if has_groups else delivery.subscriber
         failures = f"failures: {delivery.failures}" if delivery.failures else ""
-        note = delivery.last_error or failures
+        note = delivery.last_error or delivery.ignored or failures
         yield [delivery.status_at, f"  {name}", delivery.status, "", "", note]
 
 
-def _not_found(target: Target, aggregate_type: str, aggregate_id: str) -> CommandError:
+def _not_found(target: Target, aggregate_type: str | None, aggregate_id: str) -> CommandError:
+    if aggregate_type is None:
+        return CommandError(
+            f"no event, job, timer or saga has the id {short_repr(aggregate_id)}: it must match "
+            "exactly, or the rows have been purged"
+        )
     problem = (
         f"no event or timer has the aggregate type {short_repr(aggregate_type)} and the id "
         f"{short_repr(aggregate_id)}: both must match exactly, as `pragmatic-ddd list` shows them "

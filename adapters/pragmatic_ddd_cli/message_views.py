@@ -127,6 +127,25 @@ def print_job(view: JobView, *, is_in_outbox: bool) -> None:
                 print_line(f"  {line}")
 
 
+def print_jobs_of_id(views: Sequence[JobView], entries: Mapping[str, OutboxEntry]) -> None:
+    """Print one line per job, event or timer, with the status of its outbox row if it has one."""
+    rows = [
+        [
+            view.message_id,
+            _outcome_of(view),
+            view.event_type,
+            view.key if view.is_job else f"{view.aggregate_type} {view.aggregate_id}",
+            view.summary or None,
+            view.created_at,
+            _status_of(entries[view.message_id]) if view.message_id in entries else None,
+            shortened(view.error),
+        ]
+        for view in views
+    ]
+    headers = ["MESSAGE", "OUTCOME", "TYPE", "AGGREGATE", "FIELDS", "STORED", "STATUS", "ERROR"]
+    print_table(headers, rows)
+
+
 def print_all_fields(view: JobView) -> None:
     """Print the fields in full, for a job or event whose row is not shown."""
     if view.fields:

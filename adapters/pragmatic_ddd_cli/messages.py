@@ -12,7 +12,7 @@ from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports import OutboxStatus
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
-from pragmatic_ddd_cli import known_names, listing, message_views, options
+from pragmatic_ddd_cli import id_listing, known_names, listing, message_views, options
 from pragmatic_ddd_cli.scope import scope_of
 from pragmatic_ddd_cli.targets import Target, opened
 from pragmatic_ddd_cli.terminal import USAGE_ERROR, CommandError, print_json, print_remark
@@ -35,8 +35,7 @@ from pragmatic_ddd_sqlalchemy.operations.nearby_messages import (
 _FINISHED_ELSEWHERE = "any events from other services that are done or skipped"
 # Printed for every search: only a scan of all deliveries could rule out such an event.
 _WHERE_TO_FIND = (
-    "run `pragmatic-ddd history show AGGREGATE_TYPE ID`, or "
-    "`pragmatic-ddd list --subscriber NAME --aggregate ID`"
+    "run `pragmatic-ddd history show ID`, or `pragmatic-ddd list --aggregate ID` without a type"
 )
 
 
@@ -125,6 +124,10 @@ def list_messages(
     If the database user may not read the `durable_…` tables, `list` and `show` print a warning and
     report only the outbox. Scheduled jobs are then missing, and a job that has failed in a
     subscriber is `published`.
+
+    `--aggregate ID` without an option that selects rows, and without --aggregate-type, lists what
+    `history show ID` finds, with the same limits, except for the archive. An item without an outbox
+    row has the keys of a search with --field, and `null` as its `id` and `status`.
     """
     _check_statuses(statuses or (), subscriber, only_outbox=only_outbox, unconfirmed=unconfirmed)
     of_subscriber = subscriber is not None
@@ -143,6 +146,17 @@ def list_messages(
         keys = event_type, aggregate_type, aggregate_id, error
         where = options.filter_of(target.operations.database_time, keys, since, until)
         target.mention_unreadable_tables()
+        of_rows = [given for name, given in of_one_table.items() if name != "--after-id"]
+        if aggregate_id and not any([fields, subscriber, aggregate_type, *of_rows]):
+            id_listing.print_page(
+                target.jobs(group),
+                where,
+                limit=limit,
+                offset=position.outbox_id or 0,
+                newest_first=newest_first,
+                as_json=as_json,
+            )
+            return
         if fields:
             group = _group_of(target, subscriber, group)
             found = target.jobs(group).search(fields, where, limit=limit, after=after)
@@ -314,11 +328,11 @@ def _of_subscriber(views: Iterable[JobView], subscriber: str | None) -> dict[str
 def _not_found(target: Target, message_id: str, subscriber: str | None) -> str:
     with contextlib.suppress(OutboxStoreError):  # this user may not read the timers
         if subscriber is None and target.timers.find(message_id) is not None:
-            return f"{message_id} is a schedule or a saga's timer: run `pragmatic-ddd timers show`"
+            return f"{message_id} is a schedule or an early event: run `pragmatic-ddd timers show`"
     if subscriber is not None:
         return f"message {message_id} was not found for subscriber {subscriber}"
     return (
-        f"message {message_id} was not found: it may have been purged, or cancelled or replaced "
-        f"while it was scheduled; {SCHEDULED_ID_HINT}; for a consumer's dead letter, run "
+        f"message {message_id} was not found: it may have been purged, or the application has "
+        f"cancelled or replaced its timer; {SCHEDULED_ID_HINT}; for a consumer's dead letter, run "
         "`pragmatic-ddd dead-letters show`"
     )

@@ -8,8 +8,14 @@ from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.ports.timers import SagaStatus
 from pragmatic_ddd_cli import options, views
 from pragmatic_ddd_cli.targets import opened
-from pragmatic_ddd_cli.terminal import CommandError, print_json, print_remark
-from pragmatic_ddd_sqlalchemy.operations import SagaOperations
+from pragmatic_ddd_cli.terminal import (
+    CommandError,
+    print_json,
+    print_line,
+    print_remark,
+    print_table,
+)
+from pragmatic_ddd_sqlalchemy.operations import SagaDetail, SagaOperations
 
 cli = typer.Typer(help="List and inspect saga instances.", rich_markup_mode=None)
 
@@ -71,10 +77,14 @@ def show(
     table: options.Table = None,
     as_json: options.Json = False,
 ) -> None:
-    """Show an instance with its state, timers and errors.
+    """Show an instance with its state, timers, errors and queued events.
 
-    The JSON result adds `timers`, `failures` and `state` to the keys of `sagas list`. Without
-    SELECT on the saga's table, it has `state_problem` instead of the state.
+    Without --app, an event counts as queued for the instance if its aggregate id or a string in its
+    payload is the key.
+
+    The JSON result adds `timers`, `cancelled_timers`, `failures`, `queued`, `handles`, `is_paused`
+    and `state` to the keys of `sagas list`. Without SELECT on the saga's table, it has
+    `state_problem` instead of the state.
     """
     with opened(app, database, table) as target:
         target.require(target.subscribers().tables.sagas)
@@ -86,8 +96,24 @@ def show(
         print_json(views.instance_json(detail))
     else:
         views.print_instance(detail)
+        _print_events(detail)
         if detail.failures:
             print_remark(f"pass --subscriber {name} to `pragmatic-ddd show`, `replay` or `skip`")
+
+
+def _print_events(detail: SagaDetail) -> None:
+    if detail.cancelled_timers:
+        print_line()
+        views.print_timers(detail.cancelled_timers)
+    if detail.queued:
+        print_line()
+        rows = [[event.message_id, event.event_type, event.created_at] for event in detail.queued]
+        print_table(["QUEUED MESSAGE", "TYPE", "STORED"], rows)
+    if detail.handles:
+        print_line()
+        print_line(f"The saga handles {', '.join(detail.handles)}.")
+    if detail.is_paused:
+        print_remark("warning: the saga's subscriber is paused")
 
 
 def _name_hint(sagas: SagaOperations, name: str | None) -> str:

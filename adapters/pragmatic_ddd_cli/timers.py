@@ -1,5 +1,7 @@
 """The ``timers`` commands. Their docstrings are the help text."""
 
+import functools
+from collections.abc import Callable, Sequence
 from typing import Annotated
 
 import attrs
@@ -8,7 +10,7 @@ import typer
 from pragmatic_ddd.ports.timers import TimerKind
 from pragmatic_ddd_cli import known_names, options, views
 from pragmatic_ddd_cli.changes import BulkChange, report_ignored
-from pragmatic_ddd_cli.targets import opened
+from pragmatic_ddd_cli.targets import Target, opened
 from pragmatic_ddd_cli.terminal import (
     USAGE_ERROR,
     CommandError,
@@ -20,6 +22,7 @@ from pragmatic_ddd_sqlalchemy.operations import TimerFilter
 
 cli = typer.Typer(help="List, fire or cancel scheduled events.", rich_markup_mode=None)
 
+TimerIds = Annotated[list[str] | None, typer.Argument(metavar="[ID]...")]
 Overdue = Annotated[bool, typer.Option("--overdue", help="Only those that should have fired.")]
 Kind = Annotated[TimerKind | None, typer.Option(case_sensitive=False, help="Filter by kind.")]
 
@@ -82,10 +85,13 @@ def show(
     table: options.Table = None,
     as_json: options.Json = False,
 ) -> None:
-    """Show a timer with its headers and payload."""
+    """Show a timer with its headers and payload.
+
+    For one that an operator has cancelled, `last_error` names the operator and the reason.
+    """
     with opened(app, database, table) as target:
         target.require(target.subscribers().tables.timers)
-        detail = target.timers.find(timer_id)
+        detail = target.timers.find(timer_id) or target.timers.find_cancelled(timer_id)
     if detail is None:
         raise CommandError(f"timer {timer_id} {_NOT_FOUND}")
     fields = attrs.asdict(detail.entry) | {"payload": detail.payload}
@@ -95,24 +101,9 @@ def show(
         print_fields(fields | {f"header {name}": value for name, value in detail.headers.items()})
 
 
-@cli.command(
-    "cancel",
-    help=(
-        "Delete timers and their events, by id or by filter.\n\n"
-        "A recurring timer stops only until a relay declares it again. "
-        "The JSON result adds `ids` and `ignored`."
-    ),
-)
-@cli.command(
-    "fire",
-    help=(
-        "Make timers due now, by id or by filter.\n\n"
-        "A running process then fires them. The JSON result adds `ids` and `ignored`."
-    ),
-)
-def change(
-    context: typer.Context,
-    timer_ids: Annotated[list[str] | None, typer.Argument(metavar="[ID]...")] = None,
+@cli.command()
+def fire(
+    timer_ids: TimerIds = None,
     *,
     overdue: Overdue = False,
     kind: Kind = None,
@@ -126,39 +117,93 @@ def change(
     table: options.Table = None,
     as_json: options.Json = False,
 ) -> int:
-    """Run ``fire`` or ``cancel``, which take the same options."""
-    verb = str(context.info_name)
+    """Make timers due now, by id or by filter.
+
+    A running process then fires them. The JSON result adds `ids` and `ignored`.
+    """
     where = _filter(kind, event_type, aggregate_type, aggregate_id, overdue=overdue)
+    _check_selection("fire", timer_ids, where)
+    is_confirmed = yes or bool(timer_ids)
+    bulk = BulkChange(
+        "fire", "made due", dry_run=dry_run, is_confirmed=is_confirmed, as_json=as_json
+    )
+    with opened(app, database, table) as target:
+        return _change(target, bulk, target.timers.fire, timer_ids or (), where)
+
+
+@cli.command()
+def cancel(
+    timer_ids: TimerIds = None,
+    *,
+    overdue: Overdue = False,
+    kind: Kind = None,
+    event_type: options.EventType = None,
+    aggregate_type: options.AggregateType = None,
+    aggregate_id: options.AggregateId = None,
+    reason: Annotated[str | None, typer.Option(help="Stored with each timer.")] = None,
+    by: options.By = None,
+    dry_run: options.DryRun = False,
+    yes: options.Yes = False,
+    app: options.App = None,
+    database: options.Database = None,
+    table: options.Table = None,
+    as_json: options.Json = False,
+) -> int:
+    """Cancel timers, by id or by filter.
+
+    For `durable.retention`, `timers show` and `history show` still find a cancelled timer, with the
+    operator and the reason. A recurring timer stops only until a relay declares it again. The JSON
+    result adds `ids` and `ignored`.
+    """
+    operator = options.checked_operator(by, "none" if reason is None else reason)
+    where = _filter(kind, event_type, aggregate_type, aggregate_id, overdue=overdue)
+    _check_selection("cancel", timer_ids, where)
+    is_confirmed = yes or bool(timer_ids)
+    bulk = BulkChange(
+        "cancel", "cancelled", dry_run=dry_run, is_confirmed=is_confirmed, as_json=as_json
+    )
+    with opened(app, database, table) as target:
+        apply = functools.partial(target.timers.cancel, by=operator, reason=reason)
+        return _change(target, bulk, apply, timer_ids or (), where)
+
+
+def _check_selection(verb: str, timer_ids: Sequence[str] | None, where: TimerFilter) -> None:
     if bool(timer_ids) == (where != TimerFilter()):
         raise CommandError(f"{verb} needs either ids, or a filter (such as --type)", USAGE_ERROR)
-    with opened(app, database, table) as target:
-        target.require(target.subscribers().tables.timers)
-        timers, ignored = target.timers, {}
-        chosen = {} if timer_ids else timers.matching(where)
-        for timer_id in timer_ids or ():
-            if (found := timers.find(timer_id)) is None:
-                ignored[timer_id] = _NOT_FOUND
-            elif verb == "fire" and found.entry.fire_at is None:
-                ignored[timer_id] = (
-                    "has fired, and waits for its saga: see `pragmatic-ddd sagas show`"
-                )
-            else:
-                chosen[timer_id] = found.entry.kind
-        if not chosen:
-            known_names.mention_for_timers(where, target)
-        for key in sorted(_EFFECTS.keys() & {(verb, timer_kind) for timer_kind in chosen.values()}):
-            print_remark(_EFFECTS[key])
-        apply, done = (timers.fire, "made due") if verb == "fire" else (timers.cancel, "cancelled")
-        is_confirmed = yes or bool(timer_ids)
-        bulk = BulkChange(verb, done, dry_run=dry_run, is_confirmed=is_confirmed, as_json=as_json)
-        changed = bulk.run(
-            len(chosen),
-            "timer" if len(chosen) == 1 else "timers",
-            lambda advance: apply(chosen, on_progress=advance),
-            details={"ids": list(chosen), "ignored": ignored},
-        )
+
+
+def _change(
+    target: Target,
+    bulk: BulkChange,
+    apply: Callable[..., int],
+    timer_ids: Sequence[str],
+    where: TimerFilter,
+) -> int:
+    target.require(target.subscribers().tables.timers)
+    timers = target.timers
+    ignored = {}
+    chosen = {} if timer_ids else timers.matching(where)
+    for timer_id in timer_ids:
+        if (found := timers.find(timer_id)) is None:
+            cancelled = timers.find_cancelled(timer_id)
+            note = cancelled and f"was already {cancelled.entry.last_error}"
+            ignored[timer_id] = note or _NOT_FOUND
+        elif bulk.verb == "fire" and found.entry.fire_at is None:
+            ignored[timer_id] = "has fired, and waits for its saga: see `pragmatic-ddd sagas show`"
+        else:
+            chosen[timer_id] = found.entry.kind
+    if not chosen:
+        known_names.mention_for_timers(where, target)
+    for key in sorted(_EFFECTS.keys() & {(bulk.verb, kind) for kind in chosen.values()}):
+        print_remark(_EFFECTS[key])
+    changed = bulk.run(
+        len(chosen),
+        "timer" if len(chosen) == 1 else "timers",
+        lambda advance: apply(chosen, on_progress=advance),
+        details={"ids": list(chosen), "ignored": ignored},
+    )
     code = report_ignored("timer", ignored)
-    if timer_ids and changed < len(chosen) and not dry_run:
+    if timer_ids and changed < len(chosen) and not bulk.dry_run:
         raise CommandError(f"{len(chosen) - changed} of these timers just fired or changed")
     return code
 

@@ -1,4 +1,4 @@
-"""The timeline of one aggregate."""
+"""The timeline of one id, or of one aggregate."""
 
 import datetime as dt
 from collections.abc import Callable
@@ -9,6 +9,7 @@ from starlette.responses import Response
 from pragmatic_ddd_console.rendering import Routes, Visit, checking_input
 from pragmatic_ddd_console.workers import Workers
 from pragmatic_ddd_sqlalchemy.operations import HistoryOperations
+from pragmatic_ddd_sqlalchemy.operations.history.id_search import PARTIAL_SEARCH
 
 
 @attrs.frozen
@@ -29,11 +30,15 @@ class HistoryPage:
             return visit.render("history", timeline=None)
         with checking_input():
             timeline = self.operations.timeline(
-                visit.query("aggregate_type"),
+                visit.query("aggregate_type").strip() or None,
                 aggregate_id,
                 offset=visit.number("offset") or 0,
                 only_outbox=not self.has_subscribers,
             )
         return visit.render(
-            "history", timeline=timeline, now=self.now(), own_group=self.operations.group
+            "history",
+            timeline=timeline,
+            now=self.now(),
+            own_group=self.operations.group,
+            partial_note=PARTIAL_SEARCH,
         )

@@ -92,7 +92,7 @@ class JobActions:
 
         def cancel() -> Response:
             job = self._cancellable(message_id)
-            with audit(visit, "cancel", "job") as log:  # a cancelled timer leaves no other record
+            with audit(visit, "cancel", "job") as log:
                 log(
                     f"requested for {short_repr(message_id)}: {job.event_type!r}, reason {reason!r}"
                 )
@@ -101,7 +101,7 @@ class JobActions:
                 )
                 log(f"changed {len(report.cancelled)} of 1 jobs")
             if not self.jobs.find_all([message_id]):
-                return visit.redirect("/timers", result="cancel" if report.cancelled else "none")
+                return visit.redirect("/timers", result="none")
             if report.cancelled:
                 result = "in_doubt" if report.in_doubt else "cancelled"
                 return visit.redirect("/message", id=message_id, result=result)
@@ -129,7 +129,7 @@ class JobActions:
         job = self.jobs.find(message_id)
         if job is None:
             problem = (
-                f"No job has the id {short_repr(message_id)}. It may have been cancelled or purged."
+                f"No job has the id {short_repr(message_id)}. It may have been replaced or purged."
             )
             raise HTTPException(HTTPStatus.NOT_FOUND, problem)
         return job

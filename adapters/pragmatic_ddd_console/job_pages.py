@@ -1,5 +1,6 @@
 """The search for jobs and events, and the page of one of them at any stage."""
 
+import itertools
 import re
 from collections.abc import Mapping
 from http import HTTPStatus
@@ -24,6 +25,9 @@ from pragmatic_ddd_sqlalchemy.operations import (
     Outcome,
     TimerOperations,
 )
+from pragmatic_ddd_sqlalchemy.operations.history.id_search import PARTIAL_SEARCH, IdMatches
+from pragmatic_ddd_sqlalchemy.operations.jobs import by_outcome
+from pragmatic_ddd_sqlalchemy.operations.jobs.by_id import matches_of, views_of
 from pragmatic_ddd_sqlalchemy.operations.jobs.by_outcome import possible_outcomes, search_by_outcome
 from pragmatic_ddd_sqlalchemy.operations.jobs.cancel_report import NotCancelled
 from pragmatic_ddd_sqlalchemy.operations.jobs.fields import parse_fields
@@ -52,10 +56,15 @@ _RESULTS = {
         "attempt has succeeded, the job still runs.",
         is_success=False,
     ),
+    "timer_cancelled": _Result("Cancelled the timer.", is_success=True),
     **{
         reason.value: _Result(f"The job was not cancelled: {reason.description}.", is_success=False)
         for reason in NotCancelled
     },
+    # After a double click, the browser shows only the result of the second request.
+    NotCancelled.ALREADY_CANCELLED.value: _Result("The job is cancelled.", is_success=True),
+    "timer_already_cancelled": _Result("The timer is cancelled.", is_success=True),
+    "fired": _Result("The timer has fired.", is_success=True),
 }
 
 
@@ -86,28 +95,57 @@ class JobPages:
         outcome = visit.choice("outcome", list(Outcome))
         where = visit.message_filter()
         with checking_input():
-            if "=" in text:
+            if aggregate_id := text or where.aggregate_id:
+                matches = matches_of(self.jobs, aggregate_id)
+                if "=" not in text or matches.found or matches.sagas:
+                    where = attrs.evolve(where, aggregate_id=aggregate_id)
+                    return self._list_matches(visit, where, matches, outcome)
                 fields = parse_fields(filter(str.strip, _BEFORE_CONDITION.split(text)))
                 return self._search_stages(visit, where, fields, outcome)
-            where = attrs.evolve(where, aggregate_id=text or where.aggregate_id)
-            if outcome:
+            is_by_name = where.event_type or where.aggregate_type
+            if outcome or (is_by_name and not where.error):
                 return self._search_stages(visit, where, {}, outcome)
         return self._search_outbox(visit, where)
+
+    def _list_matches(
+        self, visit: Visit, where: MessageFilter, matches: IdMatches, outcome: str | None
+    ) -> Response:
+        views = views_of(self.jobs, matches.newest_first, where)
+        chosen = (view for view in views if outcome in (None, view.outcome))
+        start = visit.number("after") or 0
+        end = start + by_outcome.PAGE_SIZE
+        jobs = tuple(itertools.islice(chosen, start, end + 1))
+        page = JobPage(
+            jobs=jobs[: by_outcome.PAGE_SIZE],
+            next_after=str(end) if len(jobs) > by_outcome.PAGE_SIZE else None,
+            stopped_early=False,
+            unreadable=0,
+        )
+        return self._list(
+            visit,
+            page,
+            outcome=outcome,
+            aggregate_id=where.aggregate_id,
+            matches=matches,
+            partial_note=PARTIAL_SEARCH if matches.is_partial else None,
+        )
 
     def _search_stages(
         self, visit: Visit, where: MessageFilter, fields: Mapping[str, str], outcome: str | None
     ) -> Response:
         after = visit.query("after") or None
-        if outcome is None:
+        if fields and outcome is None:
             page = self.jobs.search(fields, where, after=after)
         else:
-            page = search_by_outcome(self.jobs, Outcome(outcome), where, fields=fields, after=after)
+            wanted = None if outcome is None else Outcome(outcome)
+            page = search_by_outcome(self.jobs, wanted, where, fields=fields, after=after)
         # Only a search by field needs the payloads, and it reads only unfinished deliveries.
         may_be_finished = outcome in (None, Outcome.DONE, Outcome.CANCELLED)
         return self._list(
             visit,
             page,
             outcome=outcome,
+            has_fields=bool(fields),
             omits_received=fields and may_be_finished,
             aggregate_id=fields.get("aggregate_id", where.aggregate_id),
         )
@@ -126,16 +164,18 @@ class JobPages:
             stopped_early=False,
             unreadable=0,
         )
-        return self._list(
-            visit,
-            page,
-            entries=entries,
-            omits_received=where != MessageFilter(),
-            aggregate_id=where.aggregate_id,
-        )
+        return self._list(visit, page, entries=entries, omits_received=where != MessageFilter())
 
     def _list(self, visit: Visit, page: JobPage, **selection: object) -> Response:
-        values = {"outcome": None, "entries": {}} | selection
+        unset = (
+            "outcome",
+            "has_fields",
+            "omits_received",
+            "aggregate_id",
+            "matches",
+            "partial_note",
+        )
+        values = dict.fromkeys(unset) | {"entries": {}} | selection
         return visit.render("messages", page=page, outcomes=possible_outcomes(self.jobs), **values)
 
     def _job(self, visit: Visit) -> Response:
@@ -144,7 +184,8 @@ class JobPages:
         if job is None:
             problem = (
                 f"No job or event has the id {short_repr(message_id)}. It may have been purged, or "
-                f"cancelled while it was scheduled. Note that {SCHEDULED_ID_HINT}."
+                "the application has cancelled or replaced its timer. "
+                f"Note that {SCHEDULED_ID_HINT}."
             )
             raise HTTPException(HTTPStatus.NOT_FOUND, problem)
         detail = self._outbox_rows(job)
@@ -154,7 +195,9 @@ class JobPages:
         has_payload = message is not None and message.payload not in (ERASED.encode(), b"null")
         timer = None
         if entry is None and self.timers is not None:
-            timer = self.timers.find(message_id)
+            find = self.timers.find_cancelled if job.is_cancelled_timer else self.timers.find
+            timer = find(message_id)
+        has_payload |= timer is not None and timer.payload is not None
         return visit.render(
             "message",
             job=job,

@@ -44,7 +44,7 @@ class SagaPages:
         if self.operations is None:
             return visit.render("sagas", sagas=[])
         sagas = self.operations.summary()
-        if key := visit.query("key"):
+        if key := visit.query("key").strip():
             names = [saga.name for saga in sagas if visit.query("type") in ("", saga.name)]
             found = [self.operations.find(name, key) for name in names]
             entries = tuple(detail.entry for detail in found if detail is not None)

@@ -10,7 +10,7 @@ from starlette.responses import Response
 
 from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.ports.timers import TimerKind
-from pragmatic_ddd_console.dead_letters import audit
+from pragmatic_ddd_console.dead_letters import MAX_REASON_LENGTH, audit
 from pragmatic_ddd_console.rendering import Routes, Visit, bad_request, checking_input
 from pragmatic_ddd_console.text import decoded_id
 from pragmatic_ddd_console.workers import Workers
@@ -19,7 +19,6 @@ from pragmatic_ddd_sqlalchemy.operations import TimerDetail, TimerFilter, TimerO
 _RESULTS = {
     "fire": "The event is due now. A running process fires it. "
     "A saga's timeout still waits for its instance's earlier events.",
-    "cancel": "Cancelled the event.",
     "none": "Nothing was changed: the event has fired, or was replaced or cancelled.",
 }
 
@@ -57,34 +56,65 @@ class TimerPages:
         return visit.render("timers", page=page, tab=tab, result=result, now=self.now())
 
     def _timer(self, visit: Visit) -> Response:
+        if self._is_cancelled(visit.query("id")):
+            return visit.redirect("/message", id=visit.query("id"))
         return visit.render("timer", detail=self._find(visit), now=self.now())
 
     def _confirm(self, visit: Visit) -> Response:
         visit.check_writable()
-        action, timer = _action(visit.query("action")), self._find(visit).entry
-        return visit.render_form("timer_confirm", action=action, timer=timer, now=self.now())
+        action = _action(visit.query("action"))
+        if self._is_cancelled(visit.query("id")):
+            return visit.redirect("/message", id=visit.query("id"))
+        return visit.render_form(
+            "timer_confirm",
+            action=action,
+            timer=self._find(visit).entry,
+            now=self.now(),
+            max_reason_length=MAX_REASON_LENGTH,
+        )
 
     async def _act(self, visit: Visit) -> Response:
         action, timers = _action(visit.form.get("action", "")), self.operations
         with checking_input():
             timer_id = decoded_id(visit.form.get("id", ""))
+        reason = visit.form.get("reason", "").strip()
+        if action == "cancel" and not 1 <= len(reason) <= MAX_REASON_LENGTH:
+            raise bad_request(f"Cancelling needs a reason of 1 to {MAX_REASON_LENGTH} characters.")
 
         def change() -> int:
             if timers is None or (found := timers.find(timer_id)) is None:
                 return 0
             timer = found.entry
-            with audit(visit, action, "timer") as log:  # a cancelled timer leaves no other record
+            with audit(visit, action, "timer") as log:
                 owner = f"{timer.aggregate_type!r} {timer.aggregate_id!r}"
                 log(
                     f"requested for {short_repr(timer_id)}: {timer.event_type!r} as {timer.name!r} "
                     f"of {owner}"
                 )
-                changed = (timers.fire if action == "fire" else timers.cancel)([timer_id])
+                if action == "fire":
+                    changed = timers.fire([timer_id])
+                else:
+                    changed = timers.cancel([timer_id], by=visit.actor, reason=reason)
                 log(f"changed {changed} of 1 timers")
             return changed
 
-        changed = await self.workers.change(change)
-        return visit.redirect("/timers", result=action if changed else "none")
+        def change_and_report() -> Response:
+            changed = change()
+            if action == "cancel" and (changed or self._is_cancelled(timer_id)):
+                result = "timer_cancelled" if changed else "timer_already_cancelled"
+                return visit.redirect("/message", id=timer_id, result=result)
+            if action == "fire" and not changed and _has_fired(visit, timer_id):
+                return visit.redirect("/message", id=timer_id, result="fired")
+            return visit.redirect("/timers", result=action if changed else "none")
+
+        return await self.workers.change(change_and_report)
+
+    def _is_cancelled(self, timer_id: str) -> bool:
+        """A recurring timer returns under the id of its cancellation."""
+        timers = self.operations
+        if timers is None or timers.find(timer_id) is not None:
+            return False
+        return timers.find_cancelled(timer_id) is not None
 
     def _find(self, visit: Visit) -> TimerDetail:
         timer_id = visit.query("id")
@@ -94,6 +124,11 @@ class TimerPages:
             )
             raise HTTPException(HTTPStatus.NOT_FOUND, problem)
         return detail
+
+
+def _has_fired(visit: Visit, timer_id: str) -> bool:
+    """Return whether the event of a timer that cannot fire any more has moved on."""
+    return any(not job.is_cancelled_timer for job in visit.jobs([timer_id]).values())
 
 
 def _action(action: str) -> str:

@@ -29,6 +29,7 @@ _ADDED_IN_FORMAT_10 = (
     "outbox_topic",
     "durable_position",
     "durable_removal",
+    "durable_cancellation",
 )
 
 
@@ -58,9 +59,9 @@ def upgrade_to_format_10(*, schema: str | None = None) -> None:
     """Change the library's tables to stored format 10. Call it in the ``upgrade`` of a revision.
 
     It creates ``outbox_destination``, ``outbox_format``, ``outbox_topic``, ``durable_position``,
-    ``durable_removal`` and the five tables of subscribers, timers and sagas if they are missing,
-    and alters those of an earlier format. It skips what is already done. With
-    ``alembic upgrade --sql``, it assumes the five tables of ``create_tables``.
+    ``durable_removal``, ``durable_cancellation`` and the five tables of subscribers, timers and
+    sagas if they are missing, and alters those of an earlier format. It skips what is already done.
+    With ``alembic upgrade --sql``, it assumes the five tables of ``create_tables``.
 
     It changes no rows. If the service has run with an earlier format, stop it first, and run
     ``pragmatic-ddd migrate`` afterwards.

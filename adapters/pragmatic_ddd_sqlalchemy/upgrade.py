@@ -13,6 +13,7 @@ import sqlalchemy as sa
 from pragmatic_ddd_sqlalchemy.durable.tables import (
     ADDED_DELIVERY_COLUMNS,
     ADDED_TIMER_COLUMNS,
+    CANCELLATION_INDEXES,
     FIRST_TIMER_MESSAGE_INDEX,
     TIMER_MESSAGE_INDEX,
     UNQUEUED_INDEX,
@@ -30,7 +31,11 @@ _ADDED_COLUMNS = {
     "durable_subscription": ["is_job"],
     "durable_timer": [*ADDED_TIMER_COLUMNS],
 }
-_ADDED_INDEXES = {"durable_delivery": [UNQUEUED_INDEX], "durable_timer": [TIMER_MESSAGE_INDEX]}
+_ADDED_INDEXES = {
+    "durable_delivery": [UNQUEUED_INDEX],
+    "durable_timer": [TIMER_MESSAGE_INDEX],
+    "durable_cancellation": [*CANCELLATION_INDEXES],
+}
 
 
 @attrs.frozen

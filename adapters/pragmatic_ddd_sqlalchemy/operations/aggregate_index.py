@@ -19,14 +19,15 @@ def needs_aggregate_index(outbox: sa.Table, connection: sa.Connection) -> bool:
     """Return whether the outbox is too large to scan, and has no usable index of any name."""
     first_id = connection.scalar(sa.select(sa.func.min(outbox.c.id))) or 0
     last_id = connection.scalar(sa.select(sa.func.max(outbox.c.id))) or 0
-    if last_id - first_id <= 2 * NEARBY_IDS or _has_index(outbox, connection):
+    if last_id - first_id <= 2 * NEARBY_IDS or has_aggregate_index(outbox, connection):
         return False
     # One old dead letter makes the ids of a small table span a wide range.
     beyond_limit = sa.select(outbox.c.id).order_by(outbox.c.id).offset(2 * NEARBY_IDS).limit(1)
     return connection.scalar(beyond_limit) is not None
 
 
-def _has_index(outbox: sa.Table, connection: sa.Connection) -> bool:
+def has_aggregate_index(outbox: sa.Table, connection: sa.Connection) -> bool:
+    """Return whether the outbox has a usable index by aggregate, of any name."""
     invalid = backend_of(connection.dialect).catalog.invalid_indexes(outbox, connection)
     for index in sa.inspect(connection).get_indexes(outbox.name, schema_of(outbox, connection)):
         condition = index.get("dialect_options", {}).get(f"{connection.dialect.name}_where")

@@ -3,7 +3,7 @@
 import datetime as dt
 import functools
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, TypedDict
 
 import attrs
@@ -19,17 +19,20 @@ from pragmatic_ddd.ports.timers import SagaBacklog, SagaStatus
 from pragmatic_ddd_sqlalchemy.deliveries.selection import BLOCKING, by_status
 from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryId, SagaRow, StoredTime
 from pragmatic_ddd_sqlalchemy.operations.cursors import Position, cursor_of, is_after, position_of
+from pragmatic_ddd_sqlalchemy.operations.saga_queue import QueuedSagaEvent, SagaQueue
 from pragmatic_ddd_sqlalchemy.operations.saga_state import read_state
 from pragmatic_ddd_sqlalchemy.operations.subscriber_operations import SubscriberOperations
 from pragmatic_ddd_sqlalchemy.operations.timer_operations import (
     TimerEntry,
     TimerFilter,
     TimerOperations,
+    cancelled_entry_of,
 )
 from pragmatic_ddd_sqlalchemy.primitives.sql import as_dicts, as_rows
 from pragmatic_ddd_sqlalchemy.rows import distinct_keys, utc
 from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql
 from pragmatic_ddd_sqlalchemy.statements.table_access import has_tables
+from pragmatic_ddd_sqlalchemy.timers.cancellations import CancelledSummary
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
 from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
 
@@ -110,6 +113,12 @@ class SagaDetail:
         state: The columns of its row as JSON values, or ``None`` if they cannot be read.
         state_problem: The reason for that.
         failures: The newest first.
+        handles: The names of the events that the saga subscribes to, including its timeouts.
+        is_paused: Whether an operator or an error has paused the saga's subscriber.
+        queued: The events that wait for the instance, oldest first. Without an application, these
+            are the saga's pending events that contain the key. Beyond the saga's oldest 500, an
+            event is also found only if it contains the key.
+        cancelled_timers: Those that an operator has cancelled within ``durable.retention``.
     """
 
     entry: SagaEntry
@@ -117,6 +126,10 @@ class SagaDetail:
     state_problem: str | None
     timers: tuple[TimerEntry, ...]
     failures: tuple[SagaFailure, ...]
+    handles: tuple[str, ...] = ()
+    is_paused: bool = False
+    queued: tuple[QueuedSagaEvent, ...] = ()
+    cancelled_timers: tuple[TimerEntry, ...] = ()
 
 
 class SagaOperations:
@@ -226,13 +239,41 @@ class SagaOperations:
         if entry.status is not SagaStatus.WAITING:
             state = self._transactions.read(functools.partial(read_state, row))
         owned = TimerFilter(aggregate_type=saga_type, aggregate_id=key)
+        subscriptions = self._transactions.read(functools.partial(self._subscriptions, saga_type))
+        queue = SagaQueue(
+            deliveries=self._deliveries,
+            groups=sorted({row.consumer_group for row in subscriptions}),
+            name=saga_type,
+            key=key,
+            key_of=self._rows.saga_keys.get(saga_type),
+        )
         return SagaDetail(
             entry=entry,
             state=None if isinstance(state, str) else state,
             state_problem=state if isinstance(state, str) else None,
             timers=self._timers.search(owned, limit=_MAX_DETAILS).entries,
             failures=tuple(failures),
+            handles=tuple(sorted({row.event_type for row in subscriptions})),
+            is_paused=any(row.is_paused or row.probe_at for row in subscriptions),
+            queued=queue.events_among(self._transactions.read(queue.candidates)),
+            cancelled_timers=self._transactions.read(
+                functools.partial(self._cancelled_timers, saga_type, key)
+            ),
         )
+
+    def _subscriptions(self, name: str, connection: sa.Connection) -> Sequence[sa.Row[Any]]:
+        columns = self._subscribers.tables.subscriptions.c
+        query = sa.select(*columns["consumer_group", "event_type", "is_paused", "probe_at"])
+        rows = connection.execute(query.where(columns.subscriber == name))
+        return [row for row in rows if self._group in (None, row.consumer_group)]
+
+    def _cancelled_timers(
+        self, name: str, key: str, connection: sa.Connection
+    ) -> tuple[TimerEntry, ...]:
+        records = self._rows.cancellations
+        is_own = (records.table.c.aggregate_type == name) & (records.table.c.aggregate_id == key)
+        rows = records.read(connection, self._rows.outbox, CancelledSummary, is_own)
+        return tuple(map(cancelled_entry_of, sorted(rows, key=lambda row: row["due_at"])))
 
     def _find(
         self, name: str, key: str, connection: sa.Connection

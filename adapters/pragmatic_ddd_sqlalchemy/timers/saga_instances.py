@@ -84,7 +84,7 @@ class SagaRows:
     def names(self, connection: sa.Connection, outbox: str) -> Iterator[str]:
         """Yield the names of an outbox's sagas."""
         columns = self._table.c
-        return _distinct(connection, columns.saga_type, columns.outbox == outbox)
+        return distinct_values(connection, columns.saga_type, columns.outbox == outbox)
 
     def started_names(
         self, connection: sa.Connection, outbox: str, saga: type[Saga], keys: Sequence[str]
@@ -104,7 +104,7 @@ class SagaRows:
         self, connection: sa.Connection, saga: type[Saga], key: str
     ) -> set[str]:
         """Return the statuses of an instance, including those before its outbox was renamed."""
-        outboxes = _distinct(connection, self._table.c.outbox)
+        outboxes = distinct_values(connection, self._table.c.outbox)
         owner_keys = [hashed_key(outbox, saga.aggregate_name, key) for outbox in outboxes]
         return {row["status"] for row in self._with_table_of(connection, saga, owner_keys)}
 
@@ -196,7 +196,7 @@ def _new_row(
     )
 
 
-def _distinct(
+def distinct_values(
     connection: sa.Connection, column: sa.Column[str], *conditions: sa.ColumnElement[bool]
 ) -> Iterator[str]:
     """Step through the index, because ``DISTINCT`` would read every instance."""

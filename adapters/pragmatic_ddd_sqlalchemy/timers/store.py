@@ -29,6 +29,7 @@ from pragmatic_ddd_sqlalchemy.store.cdc import check_record_size
 from pragmatic_ddd_sqlalchemy.store.inserts import TableLocation
 from pragmatic_ddd_sqlalchemy.store.latest_insert import LatestInsert
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
+from pragmatic_ddd_sqlalchemy.timers.cancellations import Cancellations, CancelledTimer
 from pragmatic_ddd_sqlalchemy.timers.saga_instances import SagaRows
 from pragmatic_ddd_sqlalchemy.timers.scheduled_jobs import (
     DEFAULT_SCHEMA,
@@ -55,6 +56,7 @@ class TimerRows:
     Attributes:
         outbox: The name of the outbox table, which separates the services in a database.
         timeouts: For each saga of the application, the names of the events that it handles.
+        saga_keys: For each of those sagas, returns the key of a message's instance.
         subscribed: For each event that cannot be a timeout, a subscriber that waits for it.
         clock: Maps the database time to the time in use.
         wake: Called after a commit with the time until its first timer is due.
@@ -65,8 +67,10 @@ class TimerRows:
         self.store = store
         self.outbox = store.table.name
         self.sagas = SagaRows(tables.sagas)
+        self.cancellations = Cancellations(tables)
         self._jobs = ScheduledJobs(self)
         self.timeouts: dict[str, Collection[str]] = {}
+        self.saga_keys: dict[str, Callable[[OutboxMessage], str]] = {}
         self.subscribed: dict[str, str] = {}
         self.clock: Clock = database_clock
         self._on_applied: OnApplied = lambda *_: None
@@ -181,6 +185,11 @@ class TimerRows:
     def delete_batch(self, connection: sa.Connection, rows: Sequence[TimerKey]) -> None:
         """Like ``delete``, but for many timers, in one of the library's own transactions."""
         self._delete_batch.execute(connection, [primary_key_of(row) for row in rows])
+
+    def record_cancellation(self, connection: sa.Connection, ids: Sequence[str], note: str) -> None:
+        """Keep a copy of locked timers that an operator is about to delete."""
+        now = self.database_time(connection)
+        self.cancellations.record(connection, self.outbox, ids, note, now)
 
     def backlog(self, connection: sa.Connection) -> TimerBacklog:
         """Count the overdue timers. It reads none that are due in more than a minute."""
@@ -313,7 +322,7 @@ def primary_key_of(row: TimerKey) -> TimerKey:
     return {"owner_key": row["owner_key"], "name": row["name"]}
 
 
-def message_in(row: TimerRow) -> OutboxMessage:
+def message_in(row: TimerRow | CancelledTimer) -> OutboxMessage:
     """Return a timer's message, or raise ``ValueError`` if its row is unreadable."""
     identity = row["message_id"], row["aggregate_type"], row["aggregate_id"], None, 0
     return message_of(

@@ -81,6 +81,7 @@ def test_a_service_defines_no_inbox_table(unused_engine):
     an_app(unused_engine, metadata=metadata)
 
     assert sorted(metadata.tables) == [
+        "durable_cancellation",
         "durable_delivery",
         "durable_position",
         "durable_queue",

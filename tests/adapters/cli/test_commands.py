@@ -298,6 +298,7 @@ def test_an_application_is_imported_from_the_current_directory(cli, module, name
         "outbox_topic",
         "durable_position",
         "durable_removal",
+        "durable_cancellation",
     ]
     assert call("status").json["pending"] == 0
 

@@ -55,7 +55,7 @@ def test_show_finds_a_job_before_it_has_reached_its_subscriber(run, receipts):
     assert run(f"show {timer.id} --json").json["outcome"] == "scheduled"
     assert "long address " * 10 in run(f"show {timer.id}").out
     run(f"show {scheduled.event_id}").assert_error(1, "is stored under a new id")
-    change(receipts.app.engine, TABLES.timers, kind="TIMEOUT")
+    change(receipts.app.engine, TABLES.timers, kind="EARLY")
     run(f"show {timer.id}").assert_error(1, "timers show")
 
 

@@ -1,4 +1,4 @@
-"""A search says that it omits the events of other services."""
+"""A search says if it omits the events of other services."""
 
 import pytest
 
@@ -39,7 +39,8 @@ def test_list_says_where_a_handled_event_of_another_service_is(run, receipts):
         assert (listed.code, listed.out) == (0, "")
         assert "events from other services" in listed.err
         assert "history show" in listed.err
-    assert run("list --aggregate 123 --json").json == {"messages": [], "next_after_id": None}
+    [found] = run("list --aggregate 123 --json").json["messages"]
+    assert (found["message_id"], found["outcome"], found["status"]) == (message_id, "done", None)
     assert run("list --field order_id=1 --json").json["messages"] == []
     assert "other services" not in run("list --status failed").err
     advised = run("list --subscriber mail --aggregate 123")
@@ -48,7 +49,8 @@ def test_list_says_where_a_handled_event_of_another_service_is(run, receipts):
 
 
 @pytest.mark.parametrize(
-    "options", ["--aggregate 123", "--field order_id=1", "--field order_id=1 --subscriber mail"]
+    "options",
+    ["--type shop.send-receipt", "--field order_id=1", "--field order_id=1 --subscriber mail"],
 )
 def test_an_empty_search_ends_with_where_else_to_look(run, receipts, options):
     from_another_service(receipts, SendReceipt(aggregate_id="123", order_id=1))
@@ -80,17 +82,16 @@ def test_the_remark_survives_many_later_events_of_the_service_itself(run, receip
     from_another_service(receipts, SendReceipt(aggregate_id="123", order_id=0))
     through_a_broker(receipts, *(SendReceipt(order_id=number) for number in range(1, 52)))
 
-    for options in ("--field aggregate_id=123", "--aggregate 123"):
-        assert "events from other services" in run(f"list {options}").err
-    assert NOTICE in text_of(visitor_of(receipts.app).get("/messages?q=123"))
+    assert "events from other services" in run("list --field aggregate_id=123").err
+    assert NOTICE in text_of(visitor_of(receipts.app).get("/messages?q=aggregate_id=123"))
 
 
 def test_only_a_search_or_an_empty_list_has_the_remark(run, receipts):
     receipts.enqueue(SendReceipt(aggregate_id="123", order_id=1))
     visitor = visitor_of(receipts.app)
 
-    assert "events from other services" in run("list --aggregate 123").err
-    for options in ("", "--unconfirmed", "--error timeout"):
+    assert "events from other services" in run("list --type shop.send-receipt").err
+    for options in ("", "--aggregate 123", "--unconfirmed", "--error timeout"):
         assert "other services" not in run(f"list {options}").err
     for query in ("", "q=order_id%3D1&outcome=failed"):
         assert NOTICE not in text_of(visitor.get(f"/messages?{query}"))
@@ -122,29 +123,20 @@ def test_show_still_calls_an_encrypted_payload_unreadable(run, receipts):
     assert "fields (not readable)" in words(run(f"show {message_id}").out)
 
 
-@pytest.mark.parametrize("query", ["123", "aggregate_id=123"])
-def test_the_console_links_to_the_handled_events_of_another_service(receipts, query):
+def test_the_console_links_to_the_handled_events_of_another_service(receipts):
     message_id = from_another_service(receipts, SendReceipt(aggregate_id="123", order_id=1))
     visitor = visitor_of(receipts.app)
-    link = "/messages?outcome=done&amp;aggregate_id=123"
 
-    page = visitor.get("/messages", params={"q": query})
+    by_field = visitor.get("/messages", params={"q": "aggregate_id=123"})
+    by_id = visitor.get("/messages?q=123")
 
-    assert NOTICE in text_of(page)
-    assert link in page.text
-    done = visitor.get(link.replace("&amp;", "&"))
-    assert message_id in done.text
-    assert NOTICE not in text_of(done)
-
-
-def test_the_console_links_to_handled_events_before_event_chains(receipts):
-    page = visitor_of(receipts.app).get("/messages?q=123").text
-
-    assert page.index(NOTICE) < page.index("search the event chains")
+    assert NOTICE in text_of(by_field)
+    assert message_id in visitor.click(by_field, "history").text
+    assert (message_id in by_id.text, NOTICE in text_of(by_id)) == (True, False)
 
 
 def test_the_consoles_link_escapes_the_searched_id(receipts):
     page = visitor_of(receipts.app).get("/messages", params={"q": '"><b>&'})
 
-    assert 'outcome=done&amp;aggregate_id=%22%3E%3Cb%3E%26"' in page.text
+    assert '/history?aggregate_id=%22%3E%3Cb%3E%26"' in page.text
     assert "<b>" not in page.text

@@ -168,6 +168,7 @@ def test_the_tables_are_created_only_on_request(cli):
         "outbox_topic",
         "durable_position",
         "durable_removal",
+        "durable_cancellation",
     ]
     assert "CREATE TABLE durable_queue" in cli("schema --dialect mysql --durable").out
 

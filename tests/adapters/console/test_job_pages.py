@@ -38,7 +38,7 @@ def test_the_page_of_a_failed_job_leads_with_each_subscribers_outcome(receipts):
     assert not re.search("Sent|failed send|Run again", text_of(page))
     assert "Replay" not in visitor_of(receipts.app, read_only=True).get(page.url).text
     skipped = visitor.submit(visitor.click(page, "Skip"), reason="no address")
-    assert (skipped.url.path, leading_outcome(skipped)) == ("/message", "Cancelled")
+    assert (skipped.url.path, leading_outcome(skipped)) == ("/message", "Partly skipped")
     assert "Skipped 1 event." in skipped.text
 
 
@@ -208,12 +208,12 @@ def test_cancelling_is_confirmed_guarded_and_logged(receipts, caplog):
     assert "Cancelled the job." in cancelled.text
     assert "skipped by operator" in cancelled.text
     assert "<i>" not in cancelled.text
-    assert "Cancelled the event." in visitor.submit(of_timer, reason="mistake").text
+    assert "Cancelled the job." in visitor.submit(of_timer, reason="mistake").text
     assert (
         f"cancel (job) by 'operator' from '127.0.0.1': requested for '{waiting_id}'" in caplog.text
     )
     receipts.work()
-    assert (receipts.sent, receipts.jobs.find(scheduled_id)) == ([], None)
+    assert (receipts.sent, receipts.jobs.find(scheduled_id).outcome) == ([], "cancelled")
 
 
 def test_a_console_does_not_cancel_the_deliveries_of_another_group(shop):

@@ -23,13 +23,14 @@ MARCH = dt.datetime(2026, 3, 14, 15, 9, tzinfo=dt.UTC)
 
 def tabs_of(page):
     tabs = re.search(r'aria-label="Outcome">(.*?)</nav>', page.text, re.DOTALL)[1]
-    return re.findall(r">(\w+)</a>", tabs)
+    return re.findall(r">(\w+)</a>", tabs.replace("Skipped or cancelled", "Cancelled"))
 
 
 def rows_of(page):
     """Return the id and the outcome that each row shows."""
-    row = r'<td><span class="badge \w+">(\w+)</span></td>.*?<small class="id">([\w-]+)<'
-    return [(job_id, outcome) for outcome, job_id in re.findall(row, page.text, re.DOTALL)]
+    row = r'<td><span class="badge (\w+)">[\w ]+</span></td>.*?<small class="id">([\w-]+)<'
+    found = re.findall(row, page.text, re.DOTALL)
+    return [(job_id, outcome.capitalize()) for outcome, job_id in found]
 
 
 def all_rows_of(visitor, page):
@@ -77,11 +78,15 @@ def store_every_stage(shop):
         store_row(shop, message_id, **values)
     remind(shop.app, "broken")
     change(shop.engine, TABLES.timers, last_error="unknown class")
-    remind(shop.app, "later")
+    remind(shop.app, "later", "cancelled")
+    [cancelled] = [
+        timer.id for timer in shop.app.timers.search().entries if timer.name == "cancelled"
+    ]
+    shop.app.timers.cancel([cancelled])
     with shop.engine.connect() as connection:
         tables = (TABLES.timers, TABLES.deliveries, shop.app.store.table)
         queries = [sa.select(table.c.message_id) for table in tables]
-        return {job_id for query in queries for job_id in connection.scalars(query)}
+        return {cancelled, *(job_id for query in queries for job_id in connection.scalars(query))}
 
 
 @on_every_database
@@ -107,9 +112,11 @@ def test_a_tab_keeps_its_filter_and_says_where_it_has_stopped(shop, monkeypatch)
     store_every_stage(shop)
     monkeypatch.setattr(search, "MAX_ROWS", 2)
     monkeypatch.setattr(search, "_WINDOW_ROWS", 2)
+    outbox = shop.app.store.table
+    change(shop.engine, outbox, outbox.c.message_id == "sent", aggregate_type="parcel")
     visitor = visitor_of(shop.app)
 
-    published = visitor.click(visitor.get("/messages?aggregate_id=sent"), "Published")
+    published = visitor.click(visitor.get("/messages?aggregate_type=parcel"), "Published")
 
     assert "stopped early" in published.text
     assert all_rows_of(visitor, published) == [("sent", "Published")]

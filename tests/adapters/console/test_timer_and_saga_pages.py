@@ -70,10 +70,12 @@ def test_cancelling_needs_a_token_a_writable_console_and_the_confirmed_timer(sho
     assert visitor.submit(page, action="x").status_code == 400
     assert visitor.submit(page, id="é").status_code == 400
     remind(shop.app, "<b>")
-    missed = visitor.submit(page)
+    assert visitor.submit(page, reason=" ").status_code == 400
+    missed = visitor.submit(page, reason="obsolete")
     assert ("Nothing was changed" in missed.text, timer_names(shop.engine)) == (True, ["<b>"])
 
-    assert "Cancelled the event" in visitor.submit(visitor.click(missed, "Cancel")).text
+    cancelled = visitor.submit(visitor.click(missed, "Cancel"), reason="obsolete")
+    assert "Cancelled the timer" in cancelled.text
     assert timer_names(shop.engine) == []
     assert "cancel (timer) by 'operator'" in caplog.text
 

@@ -11,6 +11,30 @@ CREATE TABLE durable_burst (
     PRIMARY KEY (consumer_group, subscriber)
 )ENGINE=InnoDB CHARSET=utf8mb4 COLLATE utf8mb4_bin;
 
+CREATE TABLE durable_cancellation (
+    message_id VARCHAR(200) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    outbox VARCHAR(200) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    name VARCHAR(200) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    aggregate_type VARCHAR(200) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    aggregate_id VARCHAR(200) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    event_type VARCHAR(200) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    kind VARCHAR(16) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    event_version INTEGER,
+    payload LONGTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin,
+    headers LONGTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin,
+    cron LONGTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin,
+    timezone LONGTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin,
+    created_at DATETIME(6) NOT NULL,
+    due_at DATETIME(6) NOT NULL,
+    cancelled_at DATETIME(6) NOT NULL,
+    note VARCHAR(4000) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    PRIMARY KEY (message_id)
+)ENGINE=InnoDB CHARSET=utf8mb4 COLLATE utf8mb4_bin;
+
+CREATE INDEX durable_cancellation_age ON durable_cancellation (outbox, cancelled_at);
+
+CREATE INDEX durable_cancellation_aggregate ON durable_cancellation (aggregate_id);
+
 CREATE TABLE durable_delivery (
     id BIGINT NOT NULL AUTO_INCREMENT,
     consumer_group VARCHAR(200) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,

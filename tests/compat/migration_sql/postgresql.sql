@@ -11,6 +11,30 @@ CREATE TABLE durable_burst (
     PRIMARY KEY (consumer_group, subscriber)
 );
 
+CREATE TABLE durable_cancellation (
+    message_id TEXT NOT NULL,
+    outbox TEXT NOT NULL,
+    name TEXT NOT NULL,
+    aggregate_type TEXT NOT NULL,
+    aggregate_id TEXT NOT NULL,
+    event_type TEXT NOT NULL,
+    kind TEXT NOT NULL,
+    event_version INTEGER,
+    payload TEXT,
+    headers TEXT,
+    cron TEXT,
+    timezone TEXT,
+    created_at TIMESTAMP WITH TIME ZONE NOT NULL,
+    due_at TIMESTAMP WITH TIME ZONE NOT NULL,
+    cancelled_at TIMESTAMP WITH TIME ZONE NOT NULL,
+    note TEXT NOT NULL,
+    PRIMARY KEY (message_id)
+);
+
+CREATE INDEX durable_cancellation_age ON durable_cancellation (outbox, cancelled_at);
+
+CREATE INDEX durable_cancellation_aggregate ON durable_cancellation (aggregate_id);
+
 CREATE TABLE durable_delivery (
     id BIGSERIAL NOT NULL,
     consumer_group TEXT NOT NULL,

@@ -97,7 +97,10 @@ class Erasure:
 
     def _erase(self, found: AggregateRows) -> None:
         # Sources come before their copies, which could otherwise be made again.
-        self.timers.cancel([timer["message_id"] for timer in found.timers])
+        self.timers._delete([timer["message_id"] for timer in found.timers], note=None)  # noqa: SLF001
+        records = self.search.timers.cancellations
+        for ids in in_parts([timer["message_id"] for timer in found.cancelled_timers]):
+            self.transactions.write(functools.partial(records.delete, ids=ids))
         self._erase_outbox(found.outbox)
         if found.archive is not None:
             self.transactions.write(functools.partial(self._erase_archive, found.archive))
@@ -138,8 +141,10 @@ class Erasure:
         if found.is_durable:
             rows[tables.deliveries.fullname] = sum(row["has_content"] for row in found.deliveries)
             rows[tables.timers.fullname] = len(found.timers)
+        if found.cancelled_timers:
+            rows[self.search.timers.cancellations.table.fullname] = len(found.cancelled_timers)
         return ErasureReport(
-            is_known=any((found.outbox, found.archived, found.deliveries, found.timers)),
+            is_known=any(rows.values()) or any((found.outbox, found.archived, found.deliveries)),
             rows=rows,
             unfinished=_unfinished(found),
             aggregate_id=self.search.aggregate_id,

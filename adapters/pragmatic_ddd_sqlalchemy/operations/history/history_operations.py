@@ -18,7 +18,11 @@ from pragmatic_ddd.domain.typed_ids import (
 )
 from pragmatic_ddd_sqlalchemy.operations.history.aggregate_rows import AggregateSearch
 from pragmatic_ddd_sqlalchemy.operations.history.erasure import Erasure, ErasureReport
-from pragmatic_ddd_sqlalchemy.operations.history.timeline import Timeline, read_timeline
+from pragmatic_ddd_sqlalchemy.operations.history.timeline import (
+    Timeline,
+    read_timeline,
+    read_timeline_of_id,
+)
 from pragmatic_ddd_sqlalchemy.operations.subscriber_operations import SubscriberOperations
 from pragmatic_ddd_sqlalchemy.operations.timer_operations import TimerOperations
 from pragmatic_ddd_sqlalchemy.operations.uuid_spellings import other_spellings
@@ -34,8 +38,8 @@ class HistoryOperations:
     """Shows and erases the history of an aggregate. It is created like ``TimerOperations``.
 
     The methods are thread-safe. They block, with an async engine too, and raise
-    ``OutboxStoreError`` if the database fails. Both scan the outbox, unless it has the optional
-    index on ``aggregate_id``.
+    ``OutboxStoreError`` if the database fails. With an aggregate type, both scan the outbox,
+    unless it has the optional index on ``aggregate_id``.
 
     They find only committed rows, so test an erasure with a started application instead of
     ``outbox_tester``. They find the archive even if the application does not declare it.
@@ -59,7 +63,7 @@ class HistoryOperations:
 
     def timeline(
         self,
-        aggregate_type: str,
+        aggregate_type: str | None,
         aggregate_id: AnyId,
         *,
         limit: int = 50,
@@ -70,7 +74,9 @@ class HistoryOperations:
 
         Args:
             aggregate_type: The name of the aggregate or saga. It is empty for received messages
-                that name none.
+                that name none. ``None`` selects every type, and adds the sagas with this key and
+                the jobs that have the id in a field ``…_id``. That search reads all unfinished
+                work, but limits the finished rows that it reads; see ``Timeline.is_partial``.
             aggregate_id: Its id, as in ``event.aggregate_id``. If no row has exactly this id, a
                 UUID also matches in another case, without hyphens, in braces or as a URN.
             limit: The page size.
@@ -80,14 +86,16 @@ class HistoryOperations:
         Raises:
             ValueError: No row has exactly this id, and several other spellings of it are stored.
         """
-        search = attrs.evolve(self._search(aggregate_type, aggregate_id), only_outbox=only_outbox)
+        search = self._search("" if aggregate_type is None else aggregate_type, aggregate_id)
+        search = attrs.evolve(search, only_outbox=only_outbox)
         check_count("limit", limit)
         check_type("offset", offset, int)
         if offset < 0:
             raise ValueError(f"offset must not be negative, got {offset}")
-        read = functools.partial(read_timeline, limit=limit, offset=offset)
+        reader = read_timeline_of_id if aggregate_type is None else read_timeline
+        read = functools.partial(reader, limit=limit, offset=offset)
         timeline = self._transactions.read(functools.partial(read, search=search))
-        if timeline.total or timeline.timers:
+        if aggregate_type is None or not timeline.is_empty:
             return timeline
         stored, _ = self._as_stored(search)
         if stored.aggregate_id == search.aggregate_id:
@@ -113,7 +121,7 @@ class HistoryOperations:
         report's ``not_erased`` names the others.
 
         Args:
-            aggregate_type: As for ``timeline``.
+            aggregate_type: As for ``timeline``, but not ``None``.
             aggregate_id: As for ``timeline``.
             by: The operator who made the decision. Stored in the erased rows.
             reason: Stored in the erased rows, so it must not contain personal data.

@@ -9,6 +9,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd.ports.outbox_message import OutboxStatus
+from pragmatic_ddd.ports.timers import SagaStatus
 from pragmatic_ddd_sqlalchemy.operations.history.aggregate_rows import (
     AggregateRows,
     AggregateSearch,
@@ -16,10 +17,18 @@ from pragmatic_ddd_sqlalchemy.operations.history.aggregate_rows import (
     FoundDelivery,
     FoundEvent,
     in_parts,
+    rows_with_ids,
 )
-from pragmatic_ddd_sqlalchemy.operations.timer_operations import TimerEntry, timer_entry_of
+from pragmatic_ddd_sqlalchemy.operations.history.id_search import search_id
+from pragmatic_ddd_sqlalchemy.operations.ignored_events import describe_ignored
+from pragmatic_ddd_sqlalchemy.operations.timer_operations import (
+    TimerEntry,
+    cancelled_entry_of,
+    timer_entry_of,
+)
 from pragmatic_ddd_sqlalchemy.rows import utc
 from pragmatic_ddd_sqlalchemy.tables import ERASED, UNCONFIRMED_AT
+from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
 
 # The message id and the event name, because a broadcast has the id of its domain event.
 _EventKey = tuple[str, str]
@@ -27,7 +36,11 @@ _EventKey = tuple[str, str]
 
 @attrs.frozen(kw_only=True)
 class TimelineDelivery:
-    """What one durable subscriber did with an event; see ``DeliveryEntry``."""
+    """What one durable subscriber did with an event; see ``DeliveryEntry``.
+
+    Attributes:
+        ignored: Why a saga has ignored the event, if it is DONE without an effect.
+    """
 
     group: str
     subscriber: str
@@ -35,6 +48,7 @@ class TimelineDelivery:
     status_at: dt.datetime
     failures: int
     last_error: str | None
+    ignored: str | None = None
 
 
 @attrs.frozen(kw_only=True)
@@ -61,6 +75,17 @@ class TimelineEvent:
     last_error: str | None = None
     payload: str | None = attrs.field(default=None, repr=False)
     deliveries: tuple[TimelineDelivery, ...] = ()
+    aggregate_type: str = ""
+    aggregate_id: str = ""
+
+
+@attrs.frozen(kw_only=True)
+class TimelineSaga:
+    """A saga instance whose key is the timeline's id."""
+
+    saga_type: str
+    key: str
+    status: SagaStatus
 
 
 @attrs.frozen(kw_only=True)
@@ -70,12 +95,23 @@ class Timeline:
     Attributes:
         total: The number of events on all pages.
         next_offset: The ``offset`` of the page with older events, or ``None`` if there are none.
+        cancelled_timers: The timers that an operator has cancelled within ``durable.retention``.
+        sagas: The instances with the id as their key, if no aggregate type was given.
+        is_partial: Whether a search without an aggregate type has reached one of its limits.
     """
 
     events: tuple[TimelineEvent, ...]
     timers: tuple[TimerEntry, ...]
     total: int
     next_offset: int | None
+    cancelled_timers: tuple[TimerEntry, ...] = ()
+    sagas: tuple[TimelineSaga, ...] = ()
+    is_partial: bool = False
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether nothing was found, on any page."""
+        return not (self.total or self.timers or self.cancelled_timers or self.sagas)
 
 
 def read_timeline(
@@ -83,17 +119,52 @@ def read_timeline(
 ) -> Timeline:
     """Return the newest ``limit`` events, after leaving out the newest ``offset``."""
     found = search.run(connection, scans_unhandled=False)
+    return _page_of(connection, search.timers, found, limit, offset)
+
+
+def read_timeline_of_id(
+    connection: sa.Connection, search: AggregateSearch, *, limit: int, offset: int
+) -> Timeline:
+    """Like ``read_timeline``, but for every aggregate type; see ``search_id``."""
+    timers = search.timers
+    matches = search_id(
+        connection, timers, search.group, search.aggregate_id, only_outbox=search.only_outbox
+    )
+    found = rows_with_ids(
+        connection,
+        timers,
+        search.group,
+        matches.found,
+        archive=matches.archive,
+        is_durable=matches.is_durable,
+    )
+    return attrs.evolve(
+        _page_of(connection, timers, found, limit, offset),
+        sagas=tuple(
+            TimelineSaga(saga_type=name, key=key, status=SagaStatus(status))
+            for name, key, status in matches.sagas
+        ),
+        is_partial=matches.is_partial,
+    )
+
+
+def _page_of(
+    connection: sa.Connection, timers: TimerRows, found: AggregateRows, limit: int, offset: int
+) -> Timeline:
     events = _events_of(found)
     end = max(len(events) - offset, 0)
     page = events[max(end - limit, 0) : end]
-    payloads = _payloads(connection, search, found, page)
-    now = search.timers.database_time(connection)
+    payloads = _payloads(connection, timers, found, page)
+    now = timers.database_time(connection)
     return Timeline(
         events=tuple(
             attrs.evolve(event, payload=payloads.get((event.message_id, event.event_type)))
             for event in page
         ),
         timers=tuple(timer_entry_of(row, now) for row in found.timers),
+        cancelled_timers=tuple(
+            map(cancelled_entry_of, sorted(found.cancelled_timers, key=lambda row: row["due_at"]))
+        ),
         total=len(events),
         next_offset=offset + limit if end > limit else None,
     )
@@ -135,12 +206,15 @@ def _event(row: EventColumns, location: str, deliveries: Sequence[FoundDelivery]
             status_at=utc(delivery["status_at"]),
             failures=delivery["failures"],
             last_error=delivery["last_error"],
+            ignored=describe_ignored(delivery["ignore_reason"]),
         )
         for delivery in deliveries
     ]
     return TimelineEvent(
         message_id=row["message_id"],
         event_type=row["event_type"],
+        aggregate_type=row["aggregate_type"],
+        aggregate_id=row["aggregate_id"],
         aggregate_version=row["aggregate_version"],
         created_at=utc(row["created_at"]),
         location=location,
@@ -150,22 +224,25 @@ def _event(row: EventColumns, location: str, deliveries: Sequence[FoundDelivery]
 
 def _payloads(
     connection: sa.Connection,
-    search: AggregateSearch,
+    timers: TimerRows,
     found: AggregateRows,
     events: Sequence[TimelineEvent],
 ) -> dict[_EventKey, str]:
-    tables = [search.timers.store.table]
+    tables = [timers.store.table]
     if found.archive is not None:
         tables.append(found.archive)
     if found.is_durable:
-        tables.append(search.timers.tables.deliveries)
+        tables.append(timers.tables.deliveries)
+    # Another group may have received an event of another aggregate under the same id.
+    owners = {(event.message_id, event.aggregate_id) for event in events}
     payloads: dict[_EventKey, str] = {}
     for table in tables:
-        query = sa.select(*table.c["message_id", "event_type", "payload"])
-        query = query.where(search.owns(table), table.c.headers != ERASED)
+        query = sa.select(*table.c["message_id", "event_type", "aggregate_id", "payload"])
+        query = query.where(table.c.headers != ERASED)
         for message_ids in in_parts({event.message_id for event in events}):
             for row in connection.execute(query.where(table.c.message_id.in_(message_ids))):
-                payloads.setdefault((row.message_id, row.event_type), row.payload)
+                if (row.message_id, row.aggregate_id) in owners:
+                    payloads.setdefault((row.message_id, row.event_type), row.payload)
     return payloads
 
 

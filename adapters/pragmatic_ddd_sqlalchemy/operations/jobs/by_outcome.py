@@ -45,13 +45,13 @@ def possible_outcomes(jobs: JobOperations) -> list[Outcome]:
 
 def search_by_outcome(
     jobs: JobOperations,
-    outcome: Outcome,
+    outcome: Outcome | None,
     where: MessageFilter,
     *,
     fields: Mapping[str, object] | None = None,
     after: str | None = None,
 ) -> JobPage:
-    """Return a page of the jobs and events with this outcome, as ``JobOperations.search`` does."""
+    """Return a page of the jobs and events with this outcome or any, at every stage."""
     search = FieldSearch(
         transactions=jobs._transactions,
         timers=jobs._rows,
@@ -64,7 +64,7 @@ def search_by_outcome(
     )
     # A job may have moved on since the search read it.
     views = jobs.find_all(search.run(PAGE_SIZE, after)).values()
-    matches = [view for view in views if view.outcome is outcome]
+    matches = [view for view in views if outcome in (None, view.outcome)]
     return JobPage(
         jobs=tuple(sorted(matches, key=lambda view: view.created_at, reverse=True)),
         next_after=search.next_after,

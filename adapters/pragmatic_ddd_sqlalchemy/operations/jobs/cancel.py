@@ -38,10 +38,11 @@ from pragmatic_ddd_sqlalchemy.operations.jobs.cancel_rows import (
 from pragmatic_ddd_sqlalchemy.operations.jobs.names import DeclaredNames
 from pragmatic_ddd_sqlalchemy.operations.outbox_operations import Progress, no_progress
 from pragmatic_ddd_sqlalchemy.operations.subscriber_operations import SubscriberOperations
-from pragmatic_ddd_sqlalchemy.rows import utc
+from pragmatic_ddd_sqlalchemy.rows import distinct_keys, utc
 from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql
 from pragmatic_ddd_sqlalchemy.statements.table_access import has_tables
 from pragmatic_ddd_sqlalchemy.tables import CDC_RECEIPT, UNCONFIRMED_AT
+from pragmatic_ddd_sqlalchemy.timers.cancellations import cancellation_note
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows, primary_key_of
 
 _logger = get_logger(__name__)
@@ -100,6 +101,7 @@ class JobCancellation:
         self._done_before: set[int] = set()
         self._deleted_timers: set[str] = set()
         self._in_doubt: set[str] = set()
+        self._timer_note = ""
 
     def select(self, jobs: MessageFilter | Iterable[str]) -> CancelReport:
         """Select the jobs, and return the report of a dry run.
@@ -121,12 +123,13 @@ class JobCancellation:
         undeclared: Counter[str] = Counter()
         for batch in self._batches(list(dict.fromkeys(ids))):
             found = self._locate(batch)
+            recorded = self._recorded(set(batch) - found.keys())
             for message_id in batch:
                 job = found.get(message_id)
                 if where is not None and not (job and self._is_candidate(job, where)):
                     continue
                 if job is None:
-                    ignored[message_id] = NotCancelled.NOT_FOUND
+                    ignored[message_id] = recorded.get(message_id, NotCancelled.NOT_FOUND)
                 elif reason := self._why_ignored(job):
                     ignored[message_id] = reason
                 elif only_declared and job.first["event_type"] not in self._declared.jobs:
@@ -162,6 +165,7 @@ class JobCancellation:
         check_non_blank("reason", reason)
         check_type("timeout", timeout, dt.timedelta)
         note = f"skipped by {by}: {reason}"
+        self._timer_note = cancellation_note(by, reason)
         outcomes: dict[str, NotCancelled | None] = {}
         waiting = self._sweep(self._selection.matched, note, outcomes, on_progress)
         changed_at = time.monotonic()
@@ -239,11 +243,14 @@ class JobCancellation:
         for batch in self._batches(ids):
             self._cancel(list(self._locate(batch).values()), note)
             found = self._locate(batch)
+            recorded = self._recorded(set(batch) - found.keys() - self._deleted_timers)
             count = 0
             for message_id in batch:
                 job = found.get(message_id)
                 if job is not None and (obstacle := self._obstacle(job)):
                     waiting[message_id] = obstacle
+                elif message_id in recorded:  # by another operator, in the meantime
+                    outcomes[message_id] = recorded[message_id]
                 else:
                     outcomes[message_id] = self._outcome(message_id, job)
                     count += outcomes[message_id] is None
@@ -275,8 +282,20 @@ class JobCancellation:
         locked = self._lock_timers.fetch(connection, [primary_key_of(timer) for timer in timers])
         # A job that has replaced one under the same key has another id.
         selected = [timer for timer in locked if timer["message_id"] in ids]
+        selected_ids = [timer["message_id"] for timer in selected]
+        self._timers.record_cancellation(connection, selected_ids, self._timer_note)
         self._timers.delete_batch(connection, selected)
-        return [timer["message_id"] for timer in selected]
+        return selected_ids
+
+    def _recorded(self, ids: Iterable[str]) -> dict[str, NotCancelled]:
+        """Return the result for each id whose timer an operator has cancelled."""
+        if not (keys := distinct_keys(ids)):
+            return {}
+        timers = self._timers
+        rows = self._transactions.read(
+            lambda connection: timers.cancellations.find(connection, timers.outbox, keys)
+        )
+        return {row["message_id"]: NotCancelled.ALREADY_CANCELLED for row in rows}
 
     def _obstacle(self, job: JobRows) -> NotCancelled | None:
         """Return what would keep a job from being cancelled, or ``None`` if it cannot run."""

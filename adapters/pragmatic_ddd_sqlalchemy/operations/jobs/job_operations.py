@@ -39,7 +39,7 @@ from pragmatic_ddd_sqlalchemy.primitives.sql import as_rows, column_names
 from pragmatic_ddd_sqlalchemy.rows import distinct_keys
 from pragmatic_ddd_sqlalchemy.statements.table_access import has_tables, if_readable
 from pragmatic_ddd_sqlalchemy.tables import ERASED
-from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
+from pragmatic_ddd_sqlalchemy.timers.store import TimerRows, message_in
 from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
 
 _logger = get_logger(__name__)
@@ -102,7 +102,7 @@ class JobOperations:
         return False
 
     def find(self, message_id: str) -> JobView | None:
-        """Return a job or event, or ``None`` if it is unknown, purged or a cancelled timer.
+        """Return a job or event, or ``None`` if it is unknown or purged.
 
         Pass the id that ``enqueue`` returned. For a job with ``after=`` or ``at=``, the
         ``event_id`` of the enqueued object is a different one.
@@ -187,7 +187,7 @@ class JobOperations:
     def run_again(self, message_id: str, *, by: str, new_id: str | None = None) -> str:
         """Enqueue a copy of a done or cancelled job for all its subscribers, and return its id.
 
-        The payload comes from the outbox or, once that row is purged, from a cancelled delivery.
+        The payload comes from the outbox or, without that row, from a cancelled delivery or timer.
 
         Args:
             message_id: The finished job.
@@ -275,6 +275,7 @@ class JobOperations:
             )
         entry = self._subscribers.store.find(message_id)
         message = self._delivered_message(message_id) if entry is None else entry.message
+        message = message or self._cancelled_message(message_id)
         if message is None or message.payload == ERASED.encode():
             check_finished(view)
             raise SubscriptionError(
@@ -299,6 +300,13 @@ class JobOperations:
             lambda connection: as_rows(DeliveryMessage, connection.execute(query))
         )
         return delivered_message(rows[0]) if rows else None
+
+    def _cancelled_message(self, message_id: str) -> OutboxMessage | None:
+        timers = self._rows
+        rows = self._transactions.read(
+            lambda connection: timers.cancellations.find(connection, timers.outbox, [message_id])
+        )
+        return message_in(rows[0]) if rows and rows[0]["payload"] is not None else None
 
     def _later_deliveries(self, message_id: str) -> list[str]:
         """Return the ids of the messages that follow one in the queues of its subscribers."""

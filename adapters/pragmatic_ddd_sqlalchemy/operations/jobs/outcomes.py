@@ -14,6 +14,7 @@ from pragmatic_ddd.ports.timers import TimerKind
 from pragmatic_ddd_sqlalchemy.operations.event_progress import AwaitedEvent, EventProgress
 from pragmatic_ddd_sqlalchemy.operations.held_aggregates import HeldAggregate, held_aggregates
 from pragmatic_ddd_sqlalchemy.operations.history.aggregate_rows import in_parts
+from pragmatic_ddd_sqlalchemy.operations.ignored_events import describe_ignored
 from pragmatic_ddd_sqlalchemy.operations.jobs.fields import document_of, user_fields
 from pragmatic_ddd_sqlalchemy.operations.jobs.names import DeclaredNames
 from pragmatic_ddd_sqlalchemy.operations.jobs.views import JobView, Outcome, SubscriberOutcome
@@ -22,21 +23,15 @@ from pragmatic_ddd_sqlalchemy.rows import utc
 from pragmatic_ddd_sqlalchemy.statements.table_sql import database_time
 from pragmatic_ddd_sqlalchemy.tables import UNCONFIRMED_AT
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
+from pragmatic_ddd_sqlalchemy.timers.timeout_holds import HELD_PREFIX
 
 _Row = sa.Row[Any]
 
-_SHARED_COLUMNS = (
-    "message_id",
-    "event_type",
-    "aggregate_type",
-    "aggregate_id",
-    "payload",
-    "last_error",
-    "created_at",
-    "due_at",
-)
+_EVENT_COLUMNS = ("message_id", "event_type", "aggregate_type", "aggregate_id", "payload")
+_SHARED_COLUMNS = (*_EVENT_COLUMNS, "last_error", "created_at", "due_at")
+_CANCELLED_COLUMNS = (*_EVENT_COLUMNS, "created_at", "kind", "outbox", "cancelled_at", "note")
 _OUTBOX_COLUMNS = (*_SHARED_COLUMNS, "status", "claimed_at", "sent_at", "receipt")
-_TIMER_COLUMNS = (*_SHARED_COLUMNS, "kind", "outbox")
+_TIMER_COLUMNS = (*_SHARED_COLUMNS, "kind", "outbox", "fire_at")
 _DELIVERY_COLUMNS = (
     *_SHARED_COLUMNS,
     "consumer_group",
@@ -46,6 +41,7 @@ _DELIVERY_COLUMNS = (
     "status_at",
     "attempts",
     "traceback",
+    "ignore_reason",
 )
 _ENDED = {
     DeliveryStatus.DONE: Outcome.DONE,
@@ -61,6 +57,8 @@ class _Publication(NamedTuple):
     outcome: Outcome
     at: dt.datetime
     error: str | None = None
+    saga: str | None = None  # the only recipient of a timeout
+    is_cancelled_timer: bool = False
 
 
 @attrs.frozen(kw_only=True)
@@ -86,11 +84,16 @@ class OutcomeReader:
         outbox = self.timers.store.table
         now = self.timers.clock(database_time(connection, outbox))
         # In the order in which events move, so that none is missed between two statements.
-        sources = {row.message_id: (row, _of_timer(row)) for row in self._timers(connection, ids)}
+        timers = self._timers(connection, ids)
+        sources = {row.message_id: (row, _of_timer(row)) for row in timers if _is_pending(row)}
         if self.has_outbox:
             for row in _rows(connection, outbox, _OUTBOX_COLUMNS, ids):
                 sources[row.message_id] = (row, _of_outbox_row(row))
         deliveries = self._deliveries(connection, ids)
+        # A recurring timer returns under the id of its cancellation.
+        others = set(ids) - sources.keys() - {row.message_id for row in timers}
+        for row in self._cancellations(connection, others):
+            sources[row.message_id] = (row, _of_cancellation(row))
         running = self._running(connection, deliveries, now)
         registered = self.subscribers_of(
             connection, {row.event_type for row, _ in sources.values()}
@@ -156,9 +159,14 @@ class OutcomeReader:
         if not self.is_durable:
             return []
         rows = _rows(connection, self.timers.tables.timers, _TIMER_COLUMNS, ids)
-        return [
-            row for row in rows if row.kind == TimerKind.EVENT and row.outbox == self.timers.outbox
-        ]
+        return [row for row in rows if row.outbox == self.timers.outbox]
+
+    def _cancellations(self, connection: sa.Connection, ids: Collection[str]) -> list[_Row]:
+        records = self.timers.cancellations
+        if not (ids and self.is_durable and records.is_readable(connection)):
+            return []
+        rows = _rows(connection, records.table, _CANCELLED_COLUMNS, ids)
+        return [row for row in rows if row.outbox == self.timers.outbox]
 
     def _deliveries(self, connection: sa.Connection, ids: Collection[str]) -> dict[str, list[_Row]]:
         found: dict[str, list[_Row]] = {}
@@ -202,9 +210,24 @@ def _rows(
         yield from connection.execute(query.where(table.c.message_id.in_(part))).all()
 
 
+def _is_pending(timer: _Row) -> bool:
+    """A timeout that has fired is shown by its delivery."""
+    return timer.kind in (TimerKind.EVENT, TimerKind.TIMEOUT) and timer.fire_at is not None
+
+
+def _saga_of(timer: _Row) -> str | None:
+    return timer.aggregate_type if timer.kind in (TimerKind.TIMEOUT, TimerKind.EARLY) else None
+
+
 def _of_timer(row: _Row) -> _Publication:
-    outcome = Outcome.RETRYING if row.last_error else Outcome.SCHEDULED
-    return _Publication(outcome, utc(row.due_at), row.last_error)
+    has_failed = row.last_error and not row.last_error.startswith(HELD_PREFIX)
+    outcome = Outcome.RETRYING if has_failed else Outcome.SCHEDULED
+    return _Publication(outcome, utc(row.due_at), row.last_error, _saga_of(row))
+
+
+def _of_cancellation(row: _Row) -> _Publication:
+    at = utc(row.cancelled_at)
+    return _Publication(Outcome.CANCELLED, at, row.note, _saga_of(row), is_cancelled_timer=True)
 
 
 def _of_outbox_row(row: _Row) -> _Publication:
@@ -234,6 +257,7 @@ def _of_delivery(
         error=None if row.status == DeliveryStatus.DONE else row.last_error,
         traceback=row.traceback,
         has_delivery=True,
+        reason=describe_ignored(row.ignore_reason) if row.status == DeliveryStatus.DONE else None,
     )
     if row.status in _ENDED:
         return state
@@ -259,9 +283,15 @@ def _expected(
     """
     reached = {state.group for state in delivered}
     return [
-        SubscriberOutcome(subscriber=name, group=group, **publication._asdict())
+        SubscriberOutcome(
+            subscriber=name,
+            group=group,
+            outcome=publication.outcome,
+            at=publication.at,
+            error=publication.error,
+        )
         for group, name in registered
-        if group not in reached
+        if group not in reached and publication.saga in (None, name)
     ]
 
 
@@ -273,7 +303,9 @@ def _view(
 ) -> JobView:
     states: list[SubscriberOutcome | _Publication] = [*subscribers]
     # A row can fail in the outbox after the durable subscribers have stored it.
-    if publication and (not states or publication.outcome in (Outcome.FAILED, Outcome.RETRYING)):
+    has_failed = publication and publication.outcome in (Outcome.FAILED, Outcome.RETRYING)
+    # A timeout can be cancelled after it has fired.
+    if publication and (not states or has_failed or publication.is_cancelled_timer):
         states.append(publication)
     leading = min(states, key=lambda state: _PRECEDENCE.index(state.outcome))
     first = rows[0]
@@ -290,5 +322,6 @@ def _view(
         outcome=leading.outcome,
         error=leading.error,
         at=leading.at,
+        is_cancelled_timer=publication is not None and publication.is_cancelled_timer,
         subscribers=tuple(sorted(subscribers, key=lambda state: (state.group, state.subscriber))),
     )

@@ -27,7 +27,7 @@ MAX_CANDIDATES = 10_000
 _WINDOW_ROWS = 25_000
 _CANDIDATES_PER_FETCH = 200
 _POSITION = re.compile(
-    r"(outbox|unconfirmed|delivery):(\d{1,18})?|(timer):([\w-]{1,200})?", re.ASCII
+    r"(outbox|unconfirmed|delivery):(\d{1,18})?|(timer|cancelled):([\w-]{1,200})?", re.ASCII
 )
 
 # The key below which a table has yet to be searched, or None for all of it.
@@ -41,7 +41,7 @@ class FieldSearch:
     Attributes:
         group: The consumer group, or ``None`` for all.
         is_durable: Whether the durable tables can be read.
-        fields: The values that a payload must have. Only a search by outcome can omit them.
+        fields: The values that a payload must have. ``None`` admits every payload.
         outcome: The outcome that a job or event must have.
         find_all: Reads the outcomes of the candidates.
     """
@@ -93,9 +93,14 @@ class FieldSearch:
             dialect=self.transactions.engine.dialect,
             group=self.group,
             is_durable=self.is_durable,
+            reads_cancellations=self.is_durable
+            and self.where.error is None  # they have none
+            and self.transactions.read(self.timers.cancellations.is_readable),
         )
-        if self.fields is not None or self.outcome is None:
+        if self.fields is not None:
             return sources.with_payloads()
+        if self.outcome is None:
+            return sources.with_any_outcome()
         outbox = self.timers.store.table
         now = self.transactions.read(lambda connection: database_time(connection, outbox))
         return sources.with_outcome(self.outcome, self.where, self.timers.clock(now))
@@ -163,7 +168,7 @@ def parse_cursor(after: str) -> dict[str, _Position]:
         if not _POSITION.fullmatch(part):
             raise ValueError(f"after must be the next_after of a search, got {safe_repr(after)}")
         name, _, key = part.partition(":")
-        positions[name] = int(key) if key and name != "timer" else key or None
+        positions[name] = int(key) if key and name not in ("timer", "cancelled") else key or None
     return positions
 
 

@@ -64,12 +64,14 @@ class Sources:
         timers: Provides the tables and the name of the outbox.
         group: The consumer group, or ``None`` for all.
         is_durable: Whether the durable tables can be read.
+        reads_cancellations: Whether to search the cancelled timers too.
     """
 
     timers: TimerRows
     dialect: sa.Dialect
     group: str | None
     is_durable: bool
+    reads_cancellations: bool
 
     def with_payloads(self) -> dict[str, Source]:
         """Return the timers, the outbox, and the unfinished events from other services."""
@@ -82,7 +84,30 @@ class Sources:
             "timer": self._timers(),
             "outbox": self._outbox(),
             "delivery": self._deliveries(UNFINISHED, is_not_in_outbox, *self._in_group(deliveries)),
+            **self._cancellations(),
         }
+
+    def with_any_outcome(self) -> dict[str, Source]:
+        """Like ``with_payloads``, but also with the finished deliveries that have no other row."""
+        sources = self.with_payloads()
+        if not self.is_durable:
+            return sources
+        outbox = self.timers.store.table
+        deliveries = self.timers.tables.deliveries
+        later = deliveries.alias("later")
+        # Only the last delivery of an event, so that no later page repeats it.
+        conditions = (
+            *self._in_group(deliveries),
+            _has_none(outbox, outbox.c.message_id == deliveries.c.message_id),
+            _has_none(
+                later,
+                later.c.message_id == deliveries.c.message_id,
+                later.c.id + 0 > deliveries.c.id,
+                *self._in_group(later),
+            ),
+        )
+        sources["delivery"] = Source(table=deliveries, key=deliveries.c.id, conditions=conditions)
+        return sources
 
     def with_outcome(
         self, outcome: Outcome, where: MessageFilter, now: dt.datetime
@@ -97,6 +122,8 @@ class Sources:
             sources = {"timer": self._timers(is_retried), **sources}
         if outcome in _DELIVERY_STATUSES:
             sources["delivery"] = self._of_deliveries(outcome, where, now)
+        if outcome is Outcome.CANCELLED:
+            sources = self._cancellations() | sources
         return sources
 
     def _of_outbox(self, outcome: Outcome) -> dict[str, Source]:
@@ -190,12 +217,21 @@ class Sources:
 
     def _timers(self, *conditions: _Condition) -> Source:
         timers = self.timers.tables.timers
-        is_event = (timers.c.kind + "") == TimerKind.EVENT.value
+        is_event = (timers.c.kind + "").in_([TimerKind.EVENT.value, TimerKind.TIMEOUT.value])
+        # A timeout that has fired is found by its delivery.
+        is_pending = is_event & timers.c.fire_at.is_not(None)
         return Source(
             table=timers,
             key=timers.c.message_id,
-            conditions=(is_event, timers.c.outbox == self.timers.outbox, *conditions),
+            conditions=(is_pending, timers.c.outbox == self.timers.outbox, *conditions),
         )
+
+    def _cancellations(self) -> dict[str, Source]:
+        if not self.reads_cancellations:
+            return {}
+        table = self.timers.cancellations.table
+        is_own = table.c.outbox + "" == self.timers.outbox
+        return {"cancelled": Source(table=table, key=table.c.message_id, conditions=(is_own,))}
 
     def _outbox(self, *conditions: _Condition) -> Source:
         outbox = self.timers.store.table

@@ -45,7 +45,8 @@ class SubscriberOutcome:
         error: The last error, or who cancelled it and why.
         traceback: The traceback of that error, with the errors of earlier attempts.
         has_delivery: Whether it has reached the subscriber's queue.
-        reason: Which process runs it or, in the result of ``find``, what it waits for.
+        reason: Which process runs it or, in the result of ``find``, what it waits for. If it is
+            done, why a saga has ignored it.
     """
 
     subscriber: str
@@ -76,6 +77,7 @@ class JobView:
         error: The error that belongs to ``outcome``.
         subscribers: The outcomes by group and name.
         at: The time that belongs to ``outcome``; see ``SubscriberOutcome``.
+        is_cancelled_timer: Whether an operator has cancelled its timer.
     """
 
     message_id: str
@@ -89,6 +91,7 @@ class JobView:
     error: str | None
     subscribers: tuple[SubscriberOutcome, ...]
     at: dt.datetime | None = None
+    is_cancelled_timer: bool = False
 
     @property
     def key(self) -> str | None:

@@ -262,7 +262,8 @@ def allow_delivery_ids(admin, limited):
 
 def grants_without_the_outbox():
     records = [Base.metadata.tables[name] for name in ("outbox_destination", "outbox_format")]
-    grants = dict.fromkeys(durable_tables(Base.metadata), "ALL")
+    cancellations = Base.metadata.tables["durable_cancellation"]
+    grants = dict.fromkeys([*durable_tables(Base.metadata), cancellations], "ALL")
     return grants | dict.fromkeys(records, "SELECT, INSERT")
 
 

@@ -39,6 +39,10 @@ ROUTINE = [
     "GET /?window=1h",
     "GET /messages",
     "GET /messages?q={sent}",
+    "GET /messages?q=order-1",
+    "GET /history?aggregate_id=order-1",
+    "history show order-1",
+    "list --aggregate order-1",
     "GET /messages?outcome=failed",
     "GET /catalogue",
     "GET /timers",
@@ -80,9 +84,9 @@ PURGES = ["purge --older-than 7d --yes"]
 BY_AGGREGATE = [
     "history show size.order {order}",
     "history erase size.order {order} --reason test --dry-run",
-    "list --aggregate {order}",
+    "history show {order}",
+    "list --aggregate-type size.order --aggregate {order}",
     "GET /history?aggregate_type=size.order&aggregate_id={order}",
-    "GET /messages?q={order}",
 ]
 
 # Each claim of a relay reads them. ``test_blocked_outbox.py`` measures them and the other kinds.

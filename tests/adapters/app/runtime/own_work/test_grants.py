@@ -45,10 +45,11 @@ _SENDS = {
     "outbox_destination": "SELECT, INSERT",
 }
 _STORES_EVENTS = _ANY_ROLE | {"outbox_message": _NO_DELETE}
+_FIRES_TIMERS = _ANY_ROLE | {"durable_cancellation": _ALL}
 _GRANTS = {
     "write": _STORES_EVENTS | _SENDS,
-    "relay": _ANY_ROLE | _SENDS | {"outbox_message": _ALL},
-    "consume": _ANY_ROLE | _SENDS | {"durable_queue": _ALL, "durable_delivery": _ALL},
+    "relay": _FIRES_TIMERS | _SENDS | {"outbox_message": _ALL},
+    "consume": _FIRES_TIMERS | _SENDS | {"durable_queue": _ALL, "durable_delivery": _ALL},
 }
 
 

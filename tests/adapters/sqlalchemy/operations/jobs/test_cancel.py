@@ -449,7 +449,9 @@ def test_a_consumer_needs_no_grant_on_the_outbox_to_remove_a_subscriber(service,
     service.stop_serving()
     tables = ", ".join(table.name for table in TABLES.of_subscribers)
 
-    with user_with(service.engine, f"ALL ON {tables}, durable_removal") as url:
+    with user_with(
+        service.engine, f"ALL ON {tables}, durable_removal, durable_cancellation"
+    ) as url:
         result = cli("subscribers remove mail --yes --database", url)
 
     assert result.code == 0, result.err
