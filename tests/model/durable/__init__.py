@@ -1,4 +1,4 @@
-"""A model-based test of deliveries and timers, with two workers and an operator.
+"""A model-based test of deliveries, jobs and timers, with two workers and an operator.
 
 ``simulation.py`` applies random steps to both the real code (``system.py``) and the specification
 (``reference.py``), and compares them after each step. It uses no threads and does not sleep.

@@ -1,10 +1,12 @@
 """Direct access to the tables: reading their contents, passing time and restoring a backup."""
 
+from collections.abc import Sequence
+
 import sqlalchemy as sa
 
 from pragmatic_ddd_sqlalchemy import durable_tables
 from tests.model.durable.reference import Delivery, Reference
-from tests.model.durable.system import HOUR, Base, Checkout
+from tests.model.durable.system import EFFECTS, HOUR, Base, Checkout
 from tests.support.databases import age_rows
 
 Backup = dict[sa.Table, list[dict[str, object]]]
@@ -20,6 +22,11 @@ _RESET_IDS = {
 def message_id_for(number: int) -> str:
     """Return an id that sorts by time, as the library's own ids do."""
     return f"{number:06}"
+
+
+def job_id_for(number: int) -> str:
+    """Return a UUIDv7 from the future, because a job with an old id passes the sender."""
+    return f"0fff0000-0000-7000-8000-{number:012}"
 
 
 class Database:
@@ -63,11 +70,15 @@ class Database:
         with self._engine.connect() as connection:
             query = connection.exec_driver_sql
             deliveries = query(
-                "SELECT subscriber, message_id, aggregate_version, status, attempts, failures "
-                "FROM durable_delivery"
+                "SELECT subscriber, message_id, aggregate_version, status, attempts, failures, "
+                "queue_key, seq, claim_at, claim_token, payload FROM durable_delivery"
             ).all()
+            queues = query("SELECT queue_key, head, tail FROM durable_queue").all()
+            effects = connection.scalars(sa.select(EFFECTS)).all()
             timers = query("SELECT name, message_id, fire_at FROM durable_timer").all()
-            outbox = query("SELECT message_id FROM outbox_message ORDER BY id").all()
+            outbox = query(
+                "SELECT message_id FROM outbox_message WHERE status <> 'SENT' ORDER BY id"
+            ).all()
             sagas = query(f"SELECT id, log FROM {Checkout.__tablename__}").all()
 
         assert {
@@ -84,12 +95,25 @@ class Database:
         }
         assert [int(row.message_id) for row in outbox] == reference.outbox
         assert {row.id: list(map(int, row.log.split())) for row in sagas} == reference.saga_logs
+        assert sorted(effects) == sorted(reference.effects)
+        _assert_reachable(deliveries, queues)
 
     def _rows(self, query: sa.Select) -> list[sa.Row]:
         with self._engine.connect() as connection:
             return list(connection.execute(query))
 
 
+def _assert_reachable(deliveries: Sequence[sa.Row], queues: Sequence[sa.Row]) -> None:
+    """An unfinished delivery has a payload, and either a place in a queue or ``claim_at``."""
+    positions = {queue.queue_key: range(queue.head, queue.tail) for queue in queues}
+    for row in deliveries:
+        is_unfinished = row.status not in ("DONE", "SKIPPED")
+        is_queued = row.seq in positions.get(row.queue_key, ())
+        assert is_queued + (row.claim_at is not None) == is_unfinished, row
+        assert row.claim_at or not row.claim_token, row
+        assert row.payload or not is_unfinished, row
+
+
 def _event_number(delivery: sa.Row) -> int:
-    # A finished delivery has no payload, and a timeout has no version.
-    return delivery.aggregate_version or int(delivery.message_id)
+    # A finished delivery has no payload, and a timeout or a job has no version.
+    return delivery.aggregate_version or int(delivery.message_id[-12:])

@@ -14,6 +14,8 @@ SAGA_KEYS = ("x", "y")
 PLACED = "model.placed"
 PAID = "model.paid"
 EXPIRED = "model.expired"
+JOB = "model.notify"
+WITH_SESSION = "jobs_with_session"
 
 
 @attrs.frozen
@@ -25,17 +27,19 @@ class Subscriber:
 
 
 SUBSCRIBERS = {
-    "ordered": Subscriber((PLACED, PAID)),
-    "unordered": Subscriber((PLACED,), is_ordered=False),
+    "ordered": Subscriber((PLACED, PAID, JOB)),
+    "unordered": Subscriber((PLACED, JOB), is_ordered=False),
     "delayed": Subscriber((PLACED,), delay=2),
-    "dependent": Subscriber((PLACED, PAID), depends_on=("ordered",)),
+    "dependent": Subscriber((PLACED, PAID, JOB), depends_on=("ordered",)),
+    "jobs": Subscriber((JOB,)),
+    WITH_SESSION: Subscriber((JOB,)),
     SAGA: Subscriber((PAID, EXPIRED)),
 }
 
 
 @attrs.frozen(kw_only=True)
 class Event:
-    """An event. Its number is unique in a run, and increases with time."""
+    """An event or a job. Its number is unique in a run, and increases with time."""
 
     number: int
     message_id: str
@@ -47,6 +51,11 @@ class Event:
     def identity(self) -> tuple[object, ...]:
         """What a duplicate has in common with its original. An aggregate can be renamed."""
         return self.message_id, self.event_type, self.aggregate[1]
+
+    @property
+    def has_own_key(self) -> bool:
+        """Whether it is a job that was given no key, and so has a generated one."""
+        return self.aggregate[1].endswith(self.message_id)
 
     def __str__(self) -> str:
         aggregate = " ".join(self.aggregate)
@@ -63,6 +72,7 @@ class Delivery:
     attempts: int = 0
     failures: int = 0
     recorded_starts: int = 0
+    was_interrupted: bool = False
     finished_at: int | None = None
     # Dependents may notice a completion only after the release, or after some time.
     is_announced: bool = False
@@ -85,6 +95,7 @@ class Delivery:
 class Lease:
     subscriber: str
     queue: tuple[str, object]
+    deliveries: list[Delivery]
     expires_at: int
     has_shut_down: bool = False
 
@@ -116,6 +127,8 @@ class Reference:
         self.timers: dict[tuple[tuple[str, str], str], Timer] = {}
         self.outbox: list[int] = []
         self.saga_logs: dict[str, list[int]] = {key: [] for key in SAGA_KEYS}
+        # The jobs whose handler has written to its session.
+        self.effects: list[int] = []
 
     def pass_time(self, hours: int) -> None:
         self.now += hours
@@ -128,7 +141,10 @@ class Reference:
     # Storing
 
     def store(self, event: Event) -> None:
-        is_known = any(number == event.number for _, number in self.deliveries)
+        # Only a version shows that an event is late.
+        is_known = event.event_type != JOB and any(
+            number == event.number for _, number in self.deliveries
+        )
         for name, subscriber in SUBSCRIBERS.items():
             if event.event_type not in subscriber.event_types:
                 continue
@@ -211,6 +227,8 @@ class Reference:
 
     def _end_lease(self, claim: int) -> None:
         lease = self.leases.pop(claim)
+        for delivery in lease.deliveries:
+            delivery.was_interrupted = True
         for delivery in self.unfinished():
             if lease.has_shut_down and delivery.queue == lease.queue:
                 delivery.recorded_starts = 0
@@ -222,7 +240,7 @@ class Reference:
             assert obstacle is None, f"event {delivery.event} was claimed, but {obstacle}"
         first = deliveries[0]
         assert deliveries == self.queued_with(first)[: len(deliveries)], "an event was overtaken"
-        self.leases[claim] = Lease(first.subscriber, first.queue, self.now + LEASE)
+        self.leases[claim] = Lease(first.subscriber, first.queue, deliveries, self.now + LEASE)
 
     def renew(self, claim: int) -> bool:
         if claim in self.leases:
@@ -237,6 +255,8 @@ class Reference:
         is_cancelled = event.event_type == EXPIRED and not self.remove_timer(event)
         if delivery.subscriber == SAGA and not is_cancelled:
             self.saga_logs[event.saga_key].append(event.number)
+        if delivery.subscriber == WITH_SESSION:
+            self.effects.append(event.number)
 
     def fail(self, delivery: Delivery, status: str, *, counted: bool, backoff: int) -> None:
         delivery.status = status

@@ -9,12 +9,14 @@ from unittest import mock
 
 import attrs
 
+from pragmatic_ddd.domain.events import default_job_key
 from pragmatic_ddd.ports.deliveries import DeliveryResult, DeliveryStatus
 from pragmatic_ddd.ports.timers import TimerChange, TimerKind
 from pragmatic_ddd_sqlalchemy.deliveries import changes as delivery_changes
-from tests.model.durable.database import Database, message_id_for
+from tests.model.durable.database import Database, job_id_for, message_id_for
 from tests.model.durable.reference import (
     EXPIRED,
+    JOB,
     LEASE,
     PAID,
     PLACED,
@@ -22,6 +24,7 @@ from tests.model.durable.reference import (
     SAGA,
     SAGA_KEYS,
     SUBSCRIBERS,
+    WITH_SESSION,
     Delivery,
     Event,
     Reference,
@@ -51,6 +54,7 @@ class Simulation:
         self._reference = Reference()
         self._last_event = 0
         self._shared_ids: set[str] = set()
+        self._jobs: list[Event] = []
         self._workers = [
             Worker(f"worker {number}", process, self._reference, self._log)
             for number, process in enumerate(processes, start=1)
@@ -68,6 +72,12 @@ class Simulation:
             self.store: 5,
             self.store_duplicates: 3,
             self.store_with_used_id: 2,
+            self.enqueue: 4,
+            self.enqueue_and_roll_back: 1,
+            self.enqueue_behind_job: 2,
+            self.enqueue_before_job: 1,
+            self.enqueue_with_job: 1,
+            self.resend_job: 1,
             self.claim: 10,
             self.start: 3,
             self.complete: 12,
@@ -149,12 +159,70 @@ class Simulation:
             saga_key=aggregate[1] if event_type == EXPIRED else self._random.choice(SAGA_KEYS),
         )
 
+    # Jobs
+
+    def enqueue(self, worker: Worker) -> None:
+        self._commit(worker, [self._new_job() for _ in range(self._random.randint(1, 2))])
+        if self._random.random() < 0.5:
+            self.claim(worker)
+
+    def enqueue_and_roll_back(self, worker: Worker) -> None:
+        job = self._new_job()
+        self._log(f"{worker.name} enqueues {job}, and rolls back")
+        assert not worker.process.enqueue([job], commits=False)
+
+    def enqueue_behind_job(self, worker: Worker) -> None:
+        """Give a job the generated key of a recent one, which may be claimed or finished."""
+        if self._jobs:
+            earlier = self._random.choice(self._jobs[-3:])
+            if self._random.random() < 0.5:
+                self._random.choice(self._workers).claim(["jobs"], _LARGE_LIMIT)
+            self._commit(worker, [self._new_job(earlier.aggregate)])
+
+    def enqueue_before_job(self, worker: Worker) -> None:
+        job = self._new_job()
+        self._commit(worker, [self._new_job(job.aggregate)])
+        self._random.choice([self.claim, self.fail, self.complete])(worker)
+        self._commit(worker, [job])
+
+    def enqueue_with_job(self, worker: Worker) -> None:
+        job = self._new_job()
+        self._commit(worker, self._random.sample([job, self._new_job(job.aggregate)], 2))
+
+    def resend_job(self, worker: Worker) -> None:
+        """An operator's resend takes a job's outbox row to a sender."""
+        if self._jobs:
+            self._receive(worker, [self._random.choice(self._jobs[-3:])])
+
+    def _commit(self, worker: Worker, jobs: Sequence[Event]) -> None:
+        self._log(f"{worker.name} enqueues {', '.join(map(str, jobs))}")
+        self._jobs += jobs
+        to_send = worker.process.enqueue(jobs, commits=True)
+        keys = [job.aggregate for job in jobs]
+        alone = [job for job in jobs if job.has_own_key and keys.count(job.aggregate) == 1]
+        assert to_send == [job for job in jobs if job not in alone]
+        for job in alone:
+            self._reference.store(job)
+        if to_send:
+            self._receive(worker, to_send)
+
+    def _new_job(self, key: tuple[str, str] | None = None) -> Event:
+        self._last_event += 1
+        job_id = job_id_for(self._last_event)
+        return Event(
+            number=self._last_event,
+            message_id=job_id,
+            event_type=JOB,
+            aggregate=key or (JOB, default_job_key(job_id)),
+            saga_key="",
+        )
+
     # Workers
 
     def claim(self, worker: Worker) -> None:
         # With a limit in between, the result would depend on how the database orders equal times.
         limit = self._random.choice([1, _LARGE_LIMIT, _LARGE_LIMIT])
-        worker.claim(self._random.sample(list(SUBSCRIBERS), 2), limit)
+        worker.claim(self._random.sample(list(SUBSCRIBERS), 3), limit)
 
     def start(self, worker: Worker) -> None:
         if claim := self._open_claim(worker):
@@ -167,7 +235,7 @@ class Simulation:
     def complete_without_marking(self, worker: Worker) -> None:
         """A handler without a session succeeds during an outage, so the release must record it."""
         claim = self._open_claim(worker)
-        if claim and claim.queue.subscriber != SAGA:
+        if claim and claim.queue.subscriber not in (SAGA, WITH_SESSION):
             claim.queue.unmarked = self._batch_size(claim)
             self._log(f"{worker.name} handles {claim.queue.unmarked} more in {claim}, unmarked")
 
@@ -411,6 +479,7 @@ class Simulation:
     def fail_over(self, worker: Worker) -> None:
         """Switch to the lagging replica while handlers run for events that it does not have."""
         self.store(worker)
+        self.enqueue(worker)
         worker.claim(list(SUBSCRIBERS), _LARGE_LIMIT)
         self._log("the database fails over to the replica")
         lag = self._reference.now - self._replica_reference.now
@@ -419,10 +488,17 @@ class Simulation:
         if lag:
             self._advance(lag)
         for survivor in self._workers:
+            # The release of a job need not notice that its mark is lost. Its lease then expires.
+            survivor.claims = [
+                claim
+                for claim in survivor.claims
+                if not (claim.queue.is_finished_job and survivor.holds(claim))
+            ]
             for claim in survivor.claims:
                 # Whether a worker can still finish an event that the replica has is unspecified.
                 if any(number <= self._last_replicated_event for number in claim.remaining):
                     claim.stop()
+        self._commit(worker, [self._new_job()])
         self.store(worker)
         self._write_with_lost_claims()
 

@@ -12,18 +12,21 @@ from pragmatic_ddd import DomainEvent, Saga, handles, starts_with
 from pragmatic_ddd.ports import OutboxMessage
 from pragmatic_ddd.ports.deliveries import ClaimedDelivery, Registration
 from pragmatic_ddd.ports.timers import TimerChange, TimerKind
-from pragmatic_ddd_app import Application
+from pragmatic_ddd_app import Application, Job
 from pragmatic_ddd_sqlalchemy import Versioned
+from pragmatic_ddd_sqlalchemy.deliveries.job_insert import JobInsert
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
 from tests.model.durable.reference import (
     EXPIRED,
+    JOB,
     LEASE,
     PAID,
     PLACED,
     SAGA,
     SAGA_KEYS,
     SUBSCRIBERS,
+    WITH_SESSION,
     Event,
 )
 
@@ -49,8 +52,16 @@ class Expired(Numbered, name=EXPIRED):
     pass
 
 
+class Notify(Job, name=JOB):
+    number: int
+    saga_key: str
+
+
 class Base(orm.DeclarativeBase):
     pass
+
+
+EFFECTS = sa.Table("effects", Base.metadata, sa.Column("number", sa.Integer))
 
 
 class Checkout(Base, Versioned, Saga, name=SAGA):
@@ -67,7 +78,7 @@ class Checkout(Base, Versioned, Saga, name=SAGA):
         self.log += f" {event.number}"
 
 
-_EVENT_CLASSES = {PLACED: Placed, PAID: Paid, EXPIRED: Expired}
+_EVENT_CLASSES = {PLACED: Placed, PAID: Paid, EXPIRED: Expired, JOB: Notify}
 _REGISTRATIONS = [
     Registration(
         subscriber=name,
@@ -75,6 +86,7 @@ _REGISTRATIONS = [
         delay=subscriber.delay * HOUR,
         is_ordered=subscriber.is_ordered,
         depends_on=subscriber.depends_on,
+        is_job=event_type == JOB,
     )
     for name, subscriber in SUBSCRIBERS.items()
     for event_type in subscriber.event_types
@@ -100,10 +112,13 @@ class Process:
             LEASE * HOUR,
             event_names=self._setup.event_names,
         )
+        self._jobs = JobInsert(engine, self.app.store.table, self._setup.tables, self._setup.group)
 
     def start(self) -> None:
         """Register the subscribers, and forget what earlier scans for timeouts have cached."""
         self.store.register(_REGISTRATIONS)
+        with self.app.engine.connect() as connection:
+            self._jobs.verify(connection)
         self._firing = self._setup.firing(["relay", "consume"], self.store)
 
     def close(self) -> None:
@@ -123,12 +138,34 @@ class Process:
             saga_key=event.saga_key,
         )
         message = self.app.outbox.encoding.encode(domain_event, aggregate_type=aggregate_type)
-        return attrs.evolve(message, aggregate_version=event.number)
+        version = None if event.event_type == JOB else event.number
+        return attrs.evolve(message, aggregate_version=version)
 
-    def decode(self, delivery: ClaimedDelivery) -> Numbered:
+    def enqueue(self, jobs: Sequence[Event], *, commits: bool) -> list[Event]:
+        """Run a business transaction, and return the jobs that it leaves to a sender."""
+        messages = [self.encode(job) for job in jobs]
+        with self.app.engine.connect() as connection:
+            stored = self._jobs.store(connection, messages, {JOB: ()})
+            if commits:
+                connection.commit()
+        stored_ids = {message.message_id for message in stored.messages} if stored else ()
+        return [job for job in jobs if job.message_id not in stored_ids]
+
+    def has_queue(self, key: str) -> bool:
+        queues = self._setup.tables.queues
+        with self.app.engine.connect() as connection:
+            return bool(connection.execute(sa.select(queues).filter_by(queue_key=key)).all())
+
+    def decode(self, delivery: ClaimedDelivery) -> Numbered | Notify:
         return self.app.outbox.encoding.decode(delivery.message)
 
     def complete(self, subscriber: str, deliveries: Sequence[ClaimedDelivery]) -> None:
+        if subscriber == WITH_SESSION:
+            effects = [{"number": self.decode(delivery).number} for delivery in deliveries]
+            with self.app.engine.begin() as connection:
+                self.store.complete_in(connection, deliveries)
+                connection.execute(EFFECTS.insert(), effects)
+            return
         if subscriber != SAGA:
             self.store.complete(deliveries)
             return

@@ -13,7 +13,7 @@ import attrs
 from pragmatic_ddd.errors import ClaimLostError
 from pragmatic_ddd.ports.consumer import ReceivedEvent
 from pragmatic_ddd.ports.deliveries import ClaimedQueue, ClaimRequest
-from tests.model.durable.reference import SUBSCRIBERS, Delivery, Event, Reference
+from tests.model.durable.reference import JOB, SUBSCRIBERS, WITH_SESSION, Delivery, Event, Reference
 from tests.model.durable.system import HOUR, Process
 
 _MAX_POLLS = 200
@@ -64,6 +64,8 @@ class Worker:
             dependencies=dict.fromkeys(options.event_types, options.depends_on),
             limit=limit,
             held=[claim.queue for claim in self.claims],
+            runs_jobs=JOB in options.event_types,
+            marks_deliveries=subscriber == WITH_SESSION,
         )
 
     def store(self, events: Sequence[Event], idle_subscribers: Sequence[str], limit: int) -> None:
@@ -125,6 +127,9 @@ class Worker:
             assert actual.attempts == expected.attempts
             assert actual.failures == expected.failures
             assert actual.crashes == expected.recorded_starts
+            assert actual.takeovers or not expected.was_interrupted
+        # A session would lock the lease, and only the release of a queue wakes a dependent.
+        assert not (queue.is_unqueued and queue.subscriber in (WITH_SESSION, "ordered"))
         self.claims.append(claim)
 
     def start(self, claim: HeldClaim) -> None:
@@ -148,6 +153,8 @@ class Worker:
         for delivery in self._deliveries(claim, events):
             self.reference.complete(delivery)
         queue.finished += len(events)
+        if queue.is_unqueued and not self.process.has_queue(queue.key):
+            del self.reference.leases[claim.number]  # the mark has ended the claim too
         return True
 
     def renew(self) -> None:
@@ -167,7 +174,9 @@ class Worker:
         self.claims = [claim for claim in self.claims if claim not in claims]
 
     def _assert_drained(self, claim: HeldClaim) -> None:
-        waiting = {delivery.queue for delivery in self.reference.unfinished()}
+        # The commit of a job without a key wakes the workers by itself.
+        unfinished = self.reference.unfinished()
+        waiting = {delivery.queue for delivery in unfinished if not delivery.event.has_own_key}
         for delivery in self._deliveries(claim, claim.events):
             assert delivery.queue not in waiting, "the next event would wait for the next poll"
 
