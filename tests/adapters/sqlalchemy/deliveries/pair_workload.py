@@ -17,11 +17,13 @@ from sqlalchemy import orm
 
 from pragmatic_ddd import AggregateRoot, DomainEvent
 from pragmatic_ddd.application.durable.calls import current_call
-from pragmatic_ddd_app import Application, RetryLater
+from pragmatic_ddd_app import Application, Job, RetryLater, enqueue
 from pragmatic_ddd_sqlalchemy import Versioned
 from tests.support.durable.service import MILLISECOND, PATIENCE
 
-METERS = ("a", "b", "c", "d")
+# The readings of this meter are jobs without a key, which have no order.
+MANUAL_METER = "manual"
+METERS = ("a", "b", "c", MANUAL_METER)
 READINGS_PER_METER = 4
 
 
@@ -33,14 +35,21 @@ class MeterRead(DomainEvent, name="pairs.meter.read"):
     number: int
 
 
+class ReadMeter(Job, name="pairs.read-meter"):
+    number: int
+
+
 class Meter(Base, Versioned, AggregateRoot, name="pairs.meter"):
     __tablename__ = "meters"
     id: orm.Mapped[str] = orm.mapped_column(sa.String(10), primary_key=True)
     readings: orm.Mapped[int]
 
-    def read(self):
+    def read(self, session):
         self.readings += 1
-        self.collect_event(MeterRead(aggregate_id=self.id, number=self.readings))
+        if self.id == MANUAL_METER:
+            enqueue(session, ReadMeter(number=self.readings))
+        else:
+            self.collect_event(MeterRead(aggregate_id=self.id, number=self.readings))
 
 
 class Effect(Base):
@@ -103,6 +112,12 @@ class Subscriber:
     calls: list[Call] = attrs.Factory(list)
     applied: list[tuple[float, str, int]] = attrs.Factory(list)
 
+    @property
+    def meters(self):
+        """One subscriber with a delay would make the jobs of all others pass the sender."""
+        has_delay = "delay" in self.arguments
+        return [meter for meter in METERS if not (has_delay and meter == MANUAL_METER)]
+
     def declare(self, app, time_out):
         def with_session(received, session: orm.Session):
             readings, fault = self._begin(received)
@@ -137,11 +152,15 @@ class Subscriber:
             self._finish(readings, fault)
 
         handlers = {Style.SESSION: with_session, Style.THREAD: in_thread, Style.TASK: in_task}
-        app.subscriber(self.name, event_type=MeterRead, **self.arguments)(handlers[self.style])
+        types = MeterRead | ReadMeter if MANUAL_METER in self.meters else MeterRead
+        app.subscriber(self.name, event_type=types, **self.arguments)(handlers[self.style])
 
     def _begin(self, received):
         events = received if "batch_size" in self.arguments else [received]
-        readings = [(event.aggregate_id, event.number) for event in events]
+        readings = [
+            (MANUAL_METER if isinstance(event, ReadMeter) else event.aggregate_id, event.number)
+            for event in events
+        ]
         self.calls.append(Call(time.monotonic(), readings))
         for reading in readings:
             if fault := self.faults.get(reading):
@@ -193,7 +212,7 @@ class Workload:
             "shop",
             engine,
             metadata=Base.metadata,
-            events=[MeterRead],
+            events=[MeterRead, ReadMeter],
             settings=settings,
             headers=lambda: {"tenant": next(tenants)},
         )
@@ -206,7 +225,7 @@ class Workload:
         with app.session() as session, session.begin():
             for meter_id in meters:
                 meter = session.get(Meter, meter_id) or Meter(id=meter_id, readings=0)
-                meter.read()
+                meter.read(session)
                 session.add(meter)
                 self.published_at[meter_id, meter.readings] = time.monotonic()
 

@@ -17,12 +17,14 @@ from pragmatic_ddd.application.durable import rate_limiter
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_app import RateLimit, Retry, Router
 from tests.adapters.sqlalchemy.deliveries.pair_workload import (
+    MANUAL_METER,
     METERS,
     READINGS_PER_METER,
     Base,
     Fault,
     MeterRead,
     OutageError,
+    ReadMeter,
     RejectedError,
     Style,
     Subscriber,
@@ -154,6 +156,9 @@ def test_each_pair_keeps_order_applies_events_once_and_starves_no_aggregate(
         assert starved_under_steady_traffic(workload, worker) == []
 
     assert call_problems(workload, started_at) == []
+    # Only a job's own transaction stores a row that is sent from the start.
+    query = "SELECT DISTINCT event_type FROM outbox_message WHERE sent_at = created_at"
+    assert (ReadMeter.event_type,) in rows(database, query)
 
 
 def subscribers_of(generator, seed, part):
@@ -173,9 +178,15 @@ def subscribers_of(generator, seed, part):
     return subscribers
 
 
+def subscribed_meters(workload):
+    return [
+        (subscriber, meter) for subscriber in workload.subscribers for meter in subscriber.meters
+    ]
+
+
 def finish_deliveries(workload, app, share):
     """Wait until this share of the deliveries is finished, and replay the planned dead letters."""
-    expected = share * len(workload.published_at) * len(workload.subscribers)
+    expected = share * READINGS_PER_METER * len(subscribed_meters(workload))
     query = "SELECT subscriber, message_id, status, last_error FROM durable_delivery"
     finished = 0
     progressed_at = time.monotonic()
@@ -198,7 +209,7 @@ def finish_deliveries(workload, app, share):
 def effect_problems(workload):
     effects = workload.effects()
     problems = []
-    for subscriber, meter in itertools.product(workload.subscribers, METERS):
+    for subscriber, meter in subscribed_meters(workload):
         arguments = subscriber.arguments
         applied = effects[subscriber.name, meter]
         condition = arguments.get("condition", lambda _: True)
@@ -207,9 +218,10 @@ def effect_problems(workload):
             for number in range(1, READINGS_PER_METER + 1)
             if condition(MeterRead(aggregate_id=meter, number=number))
         ]
-        if arguments.get("latest_only"):
+        has_key = meter != MANUAL_METER
+        if has_key and arguments.get("latest_only"):
             expected = [number for number in expected[:-1] if number in applied] + expected[-1:]
-        in_order = applied if arguments.get("ordered", True) else sorted(applied)
+        in_order = applied if has_key and arguments.get("ordered", True) else sorted(applied)
         if in_order != expected:
             problems.append(f"{subscriber.name} applied {applied} to {meter}, not {expected}")
     return problems
@@ -222,7 +234,7 @@ def starved_under_steady_traffic(workload, app):
     """
     calls = {subscriber.name: subscriber.calls for subscriber in workload.subscribers}
     max_calls = {name: len(calls[name]) + MAX_CALLS_FOR_OTHERS for name in calls}
-    starved = list(itertools.product(calls, METERS))
+    starved = [(subscriber.name, meter) for subscriber, meter in subscribed_meters(workload)]
     while starved:
         names = {name for name, _ in starved}
         last_call_at = max(calls[name][-1].started_at for name in names)
@@ -246,7 +258,8 @@ def needs_more_events(engine, subscribers):
         return False
     query = "SELECT subscriber, aggregate_id FROM durable_delivery WHERE seq IS NOT NULL"
     unfinished = Counter(rows(engine, query))
-    return any(unfinished[name, meter] < 2 for name in subscribers for meter in METERS)
+    aggregates = [meter for meter in METERS if meter != MANUAL_METER]
+    return any(unfinished[name, meter] < 2 for name in subscribers for meter in aggregates)
 
 
 def call_problems(workload, started_at):
