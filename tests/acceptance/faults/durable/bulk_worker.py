@@ -24,6 +24,7 @@ TRACE = "mails.jsonl"
 
 _KEYS_PER_ORDER = 3
 _FIRST_WITHOUT_KEY = 1000
+_MAX_WITHOUT_KEY = 6
 _CALL_SECONDS = 0.02
 _RETRY = Retry(attempts=3, first_delay=dt.timedelta(milliseconds=50))
 _NO_CALL = Call("", 0, 0)
@@ -44,11 +45,13 @@ class SendMail(Job, name="durable.send_mail"):
 
 
 def mails_of(order: int, step: int) -> list[Call]:
-    """Return the mails of an order's event: in turn a bulk of 24 and a small commit of 6."""
-    count = 4 if (order + step) % 2 else 1
+    """Return the mails of an order's event: in turn a bulk of 27 and a small commit of 6."""
+    # Only the jobs with a key pass the sender, so there must be enough of those for a bulk.
+    count = 7 if (order + step) % 2 else 1
     keys = range(order * _KEYS_PER_ORDER, (order + 1) * _KEYS_PER_ORDER)
     keyed = [Call("mails", key, step * 10 + index) for index in range(count) for key in keys]
-    return keyed + [Call("mails", call.step * _FIRST_WITHOUT_KEY + call.order, 0) for call in keyed]
+    numbers = [call.step * _FIRST_WITHOUT_KEY + call.order for call in keyed[:_MAX_WITHOUT_KEY]]
+    return keyed + [Call("mails", number, 0) for number in numbers]
 
 
 def enqueue_mails(session: orm.Session, order: int, step: int) -> None:
@@ -113,6 +116,11 @@ class BulkWorker(Worker):
             if copied.event_types:
                 trace.write("copy", _NO_CALL)
 
+        def note_unqueued(claims, *_) -> None:
+            if any(queue.is_unqueued for claim in claims for queue in claim.queues):
+                trace.write("unqueued_claim", _NO_CALL)
+
+        _wrap(SqlAlchemyDeliveryStore, "claim", after=note_unqueued)
         _wrap(SqlAlchemyDeliveryStore, "copy_in", after=note_copy)
         _wrap(EagerOutboxPublisher, "_is_for_relay", after=note_bulk)
         _wrap(

@@ -43,7 +43,8 @@ def bulks(run: Run) -> None:
         expected=mails.expected,
         allowed_repeats=_KILLS * bulk_worker.CONCURRENCY,
     )
-    paths = {name: len(mails.trace.read(name)) for name in ("bulk", "shared_commit", "failure")}
+    traced = ("bulk", "shared_commit", "failure", "unqueued_claim")
+    paths = {name: len(mails.trace.read(name)) for name in traced}
     paths["backdated"] = backdated
     if run.worker.database_url.startswith("postgresql"):
         paths["copy"] = len(mails.trace.read("copy"))

@@ -1,6 +1,7 @@
 """A run without a broker: one process with all roles, or a writer and a separate worker."""
 
 import functools
+from typing import Any
 
 import sqlalchemy as sa
 from sqlalchemy import orm
@@ -53,6 +54,13 @@ class LocalRun(Run):
     def _stop_writing(self) -> None:
         (self.folder / STOP_REQUESTED).touch()
         self.wait((self.folder / STOP_DONE).exists, "the writer's last commit")
+
+    def finish(self) -> dict[str, Any]:
+        figures = super().finish()
+        is_stored_at_commit = sa.text("sent_at = created_at")
+        if not self._count(sa.table("outbox_message"), is_stored_at_commit):
+            self.problems.append("no job was stored by its own transaction")
+        return figures
 
     def _judge(self) -> dict[str, float]:
         trace = Trace(self.folder / BULK_TRACE)

@@ -38,6 +38,7 @@ _TIMER_DELAY = dt.timedelta(seconds=1)
 _COMMITS_PER_BULK = 20
 _BULK_KEYS = 8
 _BULK_STEPS = 3
+_BULK_JOBS_WITHOUT_KEY = 8  # their own transaction stores their deliveries
 _NEWSLETTER_SECONDS = 0.05  # so that the last bulk's calls end after the cut-off
 
 # Not the outbox, where a lost timer would leave no trace.
@@ -71,6 +72,7 @@ class ReminderDue(DomainEvent, name="replicas.reminder_due"):
 class SendNewsletter(Job, name="replicas.send_newsletter"):
     """It shares no queue with a small commit, which a bulk would keep from the eager publisher."""
 
+    number: int
     step: int
 
 
@@ -121,9 +123,14 @@ class LocalService:
     def _commit_bulk(self, app: Application[Any], first_step: int) -> None:
         steps = range(first_step, first_step + _BULK_STEPS)
         rows = [{"number": number, "step": step} for step in steps for number in range(_BULK_KEYS)]
+        jobs = [SendNewsletter(aggregate_id=row["number"], **row) for row in rows]
+        first_number = first_step * _BULK_JOBS_WITHOUT_KEY  # unique, because they have no order
+        for number in range(first_number, first_number + _BULK_JOBS_WITHOUT_KEY):
+            rows.append({"number": number, "step": 0})
+            jobs.append(SendNewsletter(number=number, step=0))
         with app.session() as session, session.begin():
-            for row in rows:
-                enqueue(session, SendNewsletter(aggregate_id=row["number"], step=row["step"]))
+            for job in jobs:
+                enqueue(session, job)
             session.execute(EXPECTED_IN_BULKS.insert(), rows)
         trace = Trace(self.folder / BULK_TRACE)
         for row in rows:
@@ -158,7 +165,7 @@ class LocalService:
         @app.subscriber("newsletters", concurrency=4)
         def send_newsletter(job: SendNewsletter) -> None:
             time.sleep(_NEWSLETTER_SECONDS)
-            call = Call("newsletters", int(job.aggregate_id), job.step)
+            call = Call("newsletters", job.number, job.step)
             Trace(self.folder / BULK_TRACE).write("end", call)
 
         return app
