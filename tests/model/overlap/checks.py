@@ -81,6 +81,9 @@ class Outcome:
             numbers = [number for name, number in self._effects if name == subscriber]
             if is_ordered and numbers != sorted(numbers):
                 yield f"{subscriber} has handled the events in the order {numbers}"
+            same_key = tuple(number for number in numbers if number in self._ledger.same_key)
+            if len(same_key) == 2 and same_key != self._ledger.same_key:
+                yield f"{subscriber} has handled the jobs of one key in the order {same_key}"
         for index, (subscriber, number) in enumerate(self._effects):
             is_early = (MAIN, number) in self._effects[index:]
             if subscriber == DEPENDENT and is_early:
@@ -114,6 +117,20 @@ class Outcome:
         for subscriber, number in set(self._effects) - self._ledger.effects_at_erasure:
             if number in self._ledger.earlier:
                 yield f"{subscriber} has handled event {number} after its erasure"
+
+
+def misplaced_deliveries(rows: Rows) -> Iterator[str]:
+    """Yield the deliveries that no claim would find, or that two claims could hold at once."""
+    queues = {queue.queue_key: queue for queue in rows["durable_queue"]}
+    for row in rows["durable_delivery"]:
+        name = f"event {number_of(row.message_id)} of {row.subscriber}"
+        queue = queues.get(row.queue_key)
+        is_queued = queue is not None and row.seq in range(queue.head, queue.tail)
+        is_unfinished = row.status not in ("DONE", "SKIPPED")
+        if is_queued + (row.claim_at is not None) != is_unfinished:
+            yield f"{name} is {row.status}, with {is_queued=} and claim_at={row.claim_at}"
+        if row.claim_token and queue is not None and queue.claimed:
+            yield f"{name} is claimed, and so is another job with its key"
 
 
 def remaining_payloads(ledger: Ledger, rows: Rows) -> list[str]:

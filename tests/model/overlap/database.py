@@ -24,7 +24,7 @@ _OTHER_SESSIONS = {
 }
 _TERMINATE = {"postgresql": "SELECT pg_terminate_backend({})", "mariadb": "KILL {}"}
 _WAITING_SESSION = re.compile(r"^LOCK WAIT .*\n(?:MariaDB|MySQL) thread id (\d+),", re.MULTILINE)
-_DUE_COLUMNS = ("due_at", "fire_at")
+_DUE_COLUMNS = ("due_at", "fire_at", "claim_at")
 
 
 class Database:

@@ -41,6 +41,7 @@ class Actor(threading.Thread):
         steps: The steps that it has started.
         error: The exception that the operation has raised.
         has_waited: Whether it has slept or waited for a lock.
+        was_blocked: Whether it has waited for a lock.
     """
 
     def __init__(self, name: str, operation: Callable[[], object], turns: "Interleaving") -> None:
@@ -48,6 +49,7 @@ class Actor(threading.Thread):
         self.steps: list[Step] = []
         self.error: Exception | None = None
         self.has_waited = False
+        self.was_blocked = False
         self.status = _Status.STOPPED
         self.clock = 0.0
         self._operation = operation
@@ -79,6 +81,7 @@ class Actor(threading.Thread):
         self.status = self._next_status()
         if self.status in (_Status.SLEEPING, _Status.BLOCKED):
             self.has_waited = True
+            self.was_blocked |= self.status is _Status.BLOCKED
             self._turns.log.append(f"{self.name}: ({self.status.name.lower()})")
 
     def before_statement(self, connection: sa.Connection, sql: str) -> None:

@@ -12,10 +12,18 @@ from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports.deliveries import DeliveryResult, DeliveryStatus
 from pragmatic_ddd.ports.outbox_message import Reservation, StoredMessage
 from tests.model.overlap.database import Database
-from tests.model.overlap.system import AGGREGATE, LEASE, MAIN, Effect, Process, message_id_of
+from tests.model.overlap.system import (
+    AGGREGATE,
+    FIRST_EVENT,
+    FOLLOWER,
+    LEASE,
+    MAIN,
+    Effect,
+    Process,
+    message_id_of,
+)
 from tests.support.databases import READ_COMMITTED
 
-FIRST_EVENT = 1
 POSTPONED_EVENT = 9
 
 
@@ -25,6 +33,7 @@ class Ledger:
 
     Attributes:
         earlier: The events of the starting state.
+        same_key: Two jobs with one key, in the order in which they must be handled.
         accepted: The events that must be handled, unless they were skipped or erased.
         cancelled: The events of timers that must not fire.
         replaced: The events of timers that may have fired before they were replaced.
@@ -36,6 +45,7 @@ class Ledger:
     """
 
     earlier: frozenset[int] = frozenset()
+    same_key: tuple[int, ...] = ()
     accepted: frozenset[int] = frozenset()
     cancelled: frozenset[int] = frozenset()
     replaced: frozenset[int] = frozenset()
@@ -144,15 +154,49 @@ def erase(context: Context) -> None:
     context.ledger.effects_at_erasure = frozenset((row.subscriber, row.number) for row in effects)
 
 
-def commit(process: Process, ledger: Ledger, *, may_claim: bool) -> StoredMessage:
-    """Run a business transaction with one event."""
+def enqueue(context: Context) -> None:
+    """Commit a job without a key."""
+    _enqueue(context, READ_COMMITTED)
+
+
+def enqueue_repeatable(context: Context) -> None:
+    """Like ``enqueue``, at REPEATABLE READ."""
+    _enqueue(context, "REPEATABLE READ")
+
+
+def enqueue_and_claim(context: Context) -> None:
+    enqueue(context)
+    claim(context)
+
+
+def claim(context: Context) -> None:
+    """Like ``work``, but the calls last until both operations have ended."""
+    context.process.claim()
+
+
+def follow(context: Context) -> None:
+    """Store a job that has the first job's generated key, and claim it on insert if possible."""
+    if FIRST_EVENT in context.ledger.accepted:
+        context.ledger.same_key = (FIRST_EVENT, FOLLOWER)
+    context.process.receive([FOLLOWER], may_claim=True)
+    context.ledger.accepted |= {FOLLOWER}
+
+
+def heartbeat(context: Context) -> None:
+    context.process.send_heartbeat()
+
+
+def commit(
+    process: Process, ledger: Ledger, *, may_claim: bool, number: int | None = None
+) -> StoredMessage:
+    """Run a business transaction with one event, by default the next one."""
     reservation = Reservation(claim_token=secrets.token_hex(16), grace=LEASE) if may_claim else None
     with process.app.engine.connect() as connection:
         if process.setup.is_versioned:
             if may_claim:  # a higher level rules out a claim on insert
                 connection.execution_options(isolation_level=READ_COMMITTED)
             connection.execute(sa.select(process.aggregates).with_for_update())
-        number = ledger.next_number()
+        number = number or ledger.next_number()
         (stored,) = process.app.store.store_in(connection, [process.encode(number)], reservation)
         connection.commit()
     ledger.accepted |= {number}
@@ -224,6 +268,12 @@ def _finish(process: Process) -> None:
     process.release()
 
 
+def _enqueue(context: Context, isolation_level: str) -> None:
+    number = context.ledger.next_number()
+    context.process.enqueue([number], isolation_level)
+    context.ledger.accepted |= {number}
+
+
 def _publish(context: Context, *, may_claim_on_insert: bool) -> None:
     process = context.process
     stored = commit(process, context.ledger, may_claim=may_claim_on_insert)
@@ -236,3 +286,5 @@ Operation = Callable[[Context], None]
 
 # They share the owner's claims, so a scenario has at most one of them.
 OWNER_OPERATIONS = frozenset({finish, fail, succeed_late, succeed_together, shut_down, renew, send})
+# Wherever one of them is stopped, the other operation must not wait for its locks.
+NEVER_BLOCKING = frozenset({enqueue, enqueue_repeatable})

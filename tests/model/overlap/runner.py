@@ -11,10 +11,10 @@ from typing import Self
 
 import attrs
 
-from tests.model.overlap.checks import Outcome, remaining_payloads
+from tests.model.overlap.checks import Outcome, misplaced_deliveries, remaining_payloads
 from tests.model.overlap.database import Database, Rows
 from tests.model.overlap.interleaving import AbortedError, Interleaving, watch_statements
-from tests.model.overlap.operations import Context, Ledger, Operation
+from tests.model.overlap.operations import NEVER_BLOCKING, Context, Ledger, Operation
 from tests.model.overlap.scenarios import SETUPS, Scenario
 from tests.model.overlap.system import (
     MAIN,
@@ -170,10 +170,24 @@ class Runner:
         interleaving.run(step, on_all_sleeping=self._end_claims)
         if errors := [actor.error for actor in interleaving.actors if actor.error]:
             return ["".join(traceback.format_exception(error)) for error in errors]
-        for process in (self._first, self._second):  # what a sender has claimed on insert
+        if scenario.first in NEVER_BLOCKING and interleaving.actors[1].was_blocked:
+            return ["an open business transaction has blocked the other operation"]
+        if self._setup.commits_jobs and (problems := self._check_claims()):
+            return problems
+        for process in (self._first, self._second):  # what they have claimed, and not handled
             process.handle()
         self._end_claims()
         return self._check()
+
+    def _check_claims(self) -> list[str]:
+        """Check the rows while the claims are held. A queue beside a claimed job is polled too."""
+        tables = ["durable_queue", "durable_delivery"]
+        rows = self._database.read(tables)
+        queue_keys = {queue.queue_key for queue in rows["durable_queue"]}
+        if any(row.claim_token and row.queue_key in queue_keys for row in rows["durable_delivery"]):
+            self._first.claim()
+            rows = self._database.read(tables)
+        return list(misplaced_deliveries(rows))
 
     def _check(self) -> list[str]:
         """Finish the remaining work and check the result, unless this state has passed before."""

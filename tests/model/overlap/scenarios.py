@@ -8,8 +8,10 @@ import attrs
 
 from tests.model.overlap import operations as op
 from tests.model.overlap.operations import OWNER_OPERATIONS, Context, Operation
-from tests.model.overlap.system import LEASE, TENANT_HEADER, Setup
+from tests.model.overlap.system import FIRST_EVENT, FOLLOWER, LEASE, TENANT_HEADER, Setup
+from tests.support.databases import READ_COMMITTED
 
+_COMMITTED = Setup(is_versioned=False, commits_jobs=True, has_session=False)
 SETUPS = {
     "plain": Setup(),
     "dependent": Setup(has_dependent=True),
@@ -20,7 +22,15 @@ SETUPS = {
     "fair": Setup(options={"fair_by": TENANT_HEADER}, claim_limit=1),
     "fair_jobs": Setup(options={"fair_by": TENANT_HEADER}, claim_limit=1, is_versioned=False),
     "read_model": Setup(is_read_model=True),
+    "unqueued": _COMMITTED,
+    "unqueued_session": attrs.evolve(_COMMITTED, has_session=True),
+    "unqueued_dependent": attrs.evolve(_COMMITTED, has_dependent=True),
+    "unqueued_fair": attrs.evolve(_COMMITTED, options={"fair_by": TENANT_HEADER}, claim_limit=1),
 }
+
+
+def idle(_context: Context) -> None:
+    """Nothing is stored."""
 
 
 def pending(context: Context) -> None:
@@ -52,6 +62,7 @@ def all_done(context: Context) -> None:
 def expired(context: Context) -> None:
     claimed(context)
     context.database.age("durable_queue", "due_at", 2 * LEASE)
+    context.database.age("durable_delivery", "claim_at", 2 * LEASE)
 
 
 def taken_over(context: Context) -> None:
@@ -66,6 +77,25 @@ def dead(context: Context) -> None:
     _receive(context, count=1 if "latest_only" in context.owner.setup.options else 2)
     context.owner.claim()
     op.fail(context)
+
+
+def behind_follower(context: Context) -> None:
+    """The owner has claimed a job with the first job's key, before that job was committed."""
+    op.follow(context)
+    op.enqueue(context)
+    context.ledger.same_key = (FOLLOWER, FIRST_EVENT)
+
+
+def follower_unsent(context: Context) -> None:
+    """A job with the first job's key waits in the outbox."""
+    op.enqueue(context)
+    op.commit(context.owner, context.ledger, may_claim=False, number=FOLLOWER)
+    context.ledger.same_key = (FIRST_EVENT, FOLLOWER)
+
+
+def claimed_and_follower_unsent(context: Context) -> None:
+    follower_unsent(context)
+    context.owner.claim()
 
 
 def unsent(context: Context) -> None:
@@ -137,7 +167,10 @@ def stopped(context: Context) -> None:
 
 def _receive(context: Context, *, count: int) -> None:
     numbers = [context.ledger.next_number() for _ in range(count)]
-    context.owner.receive(numbers, may_claim=False)
+    if context.owner.setup.commits_jobs:
+        context.owner.enqueue(numbers, READ_COMMITTED)
+    else:
+        context.owner.receive(numbers, may_claim=False)
     context.ledger.accepted |= set(numbers)
 
 
@@ -166,6 +199,11 @@ _OF_LATE_SUCCESS = (op.succeed_late, op.redeliver, op.work, op.skip)
 _OF_SHARED_MARKS = (op.succeed_together, *_OF_ANYONE)
 _SENDERS = (op.publish, op.publish_unclaimed, op.relay, op.copy)
 _OF_READ_MODELS = (op.load, op.rebuild, op.publish, op.work, op.finish, op.erase)
+_UNQUEUED = ("unqueued", "unqueued_session", "unqueued_dependent")
+_WRITERS = (op.enqueue, op.enqueue_repeatable)
+_OF_JOBS = (op.work, op.follow, op.skip)
+_OF_JOB_OWNER = (*_OF_OWNER, op.succeed_together, op.renew, op.shut_down)
+_OF_FOLLOWERS = (op.relay, op.copy)
 
 GROUPS = (
     Group(_QUEUES, pending, _OF_ANYONE),
@@ -207,6 +245,23 @@ GROUPS = (
     Group(["read_model"], sent, _OF_READ_MODELS, focus=(op.rebuild,)),
     # The service must be stopped for a rename, so nothing stores events or makes new claims.
     Group(["dependent"], stopped, (op.rename, *_OF_OWNER, op.renew), focus=(op.rename,)),
+    Group(["unqueued"], stopped, (op.rename, *_OF_OWNER, op.renew), focus=(op.rename,)),
+    Group(_UNQUEUED[:2], idle, (op.enqueue_and_claim, op.follow), focus=(op.enqueue_and_claim,)),
+    Group(_UNQUEUED[:2], pending, (*_WRITERS, *_OF_JOBS, op.publish, op.heartbeat), focus=_WRITERS),
+    Group(_UNQUEUED[:2], claimed, (*_WRITERS, *_OF_JOB_OWNER), focus=_WRITERS),
+    Group((*_UNQUEUED, "unqueued_fair"), pending, (*_OF_JOBS, op.claim)),
+    Group(["unqueued"], claimed, (*_OF_JOBS, *_OF_JOB_OWNER), focus=(*_OF_JOB_OWNER, op.skip)),
+    Group(["unqueued_dependent"], claimed, (*_OF_JOBS, *_OF_OWNER), focus=_OF_OWNER),
+    Group(["unqueued"], all_done, (*_OF_JOBS, op.finish, op.renew), focus=(op.finish, op.renew)),
+    Group(["unqueued"], expired, (*_OF_JOBS, *_OF_JOB_OWNER, op.succeed_late)),
+    Group(_UNQUEUED[:2], behind_follower, (op.claim, op.skip, *_OF_OWNER)),
+    Group(_UNQUEUED[:2], follower_unsent, (*_OF_FOLLOWERS, op.claim), focus=_OF_FOLLOWERS),
+    Group(
+        ["unqueued"],
+        claimed_and_follower_unsent,
+        (*_OF_FOLLOWERS, *_OF_JOB_OWNER),
+        focus=_OF_FOLLOWERS,
+    ),
 )
 
 

@@ -20,10 +20,11 @@ from pragmatic_ddd.ports.outbox_claim import STORED_RECEIPT, OutboxClaim
 from pragmatic_ddd.ports.outbox_copy import CopyRequest
 from pragmatic_ddd.ports.outbox_message import ClaimedMessage, Delivered, StoredMessage
 from pragmatic_ddd.ports.timers import TimerChange, TimerKind
-from pragmatic_ddd_app import Application
+from pragmatic_ddd_app import Application, Job
 from pragmatic_ddd_app.moves import ApplicationMoves
 from pragmatic_ddd_app.runtime.durable import DurableRuntime
 from pragmatic_ddd_sqlalchemy.deliveries import changes, claim_revocation
+from pragmatic_ddd_sqlalchemy.deliveries.job_insert import JobInsert
 from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
 from pragmatic_ddd_sqlalchemy.operations.history import erasure
 from pragmatic_ddd_sqlalchemy.read_models import loader
@@ -36,6 +37,8 @@ DEPENDENT = "dependent"
 AGGREGATE = ("thing", "a")
 TENANT_HEADER = "tenant"
 LEASE = dt.timedelta(minutes=30)
+FIRST_EVENT = 1
+FOLLOWER = 8  # the job that is given the first job's generated key
 
 Effect = tuple[str, int]
 
@@ -44,6 +47,10 @@ _BATCH_SIZE = 10
 
 
 class Changed(DomainEvent, name="overlap.changed"):
+    pass
+
+
+class Notify(Job, name="overlap.notify"):
     pass
 
 
@@ -56,6 +63,8 @@ class Setup:
         has_dependent: Whether a second subscriber depends on it.
         is_read_model: Whether it is a read model.
         is_versioned: Whether the events belong to one versioned aggregate, or are keyless jobs.
+        commits_jobs: Whether those jobs are stored by their own transactions, without queues.
+        has_session: Whether the handlers declare a session, so that a claim creates the queues.
         claim_limit: The number of deliveries that one claim may take for a subscriber.
     """
 
@@ -63,6 +72,8 @@ class Setup:
     has_dependent: bool = False
     is_read_model: bool = False
     is_versioned: bool = True
+    commits_jobs: bool = False
+    has_session: bool = True
     claim_limit: int = _BATCH_SIZE
 
     @property
@@ -80,8 +91,8 @@ def sleeping_passes_the_turn() -> Iterator[None]:
 
 
 def message_id_of(number: int) -> str:
-    """A UUIDv7, like a generated id."""
-    return f"00000000-0001-7000-8000-{number:012}"
+    """A UUIDv7 from the future, because a message with an old id takes no shortcut."""
+    return f"0fff0000-0001-7000-8000-{number:012}"
 
 
 def number_of(message_id: str) -> int:
@@ -102,6 +113,7 @@ class Process:
         self.queues: list[ClaimedQueue] = []
         self.messages: list[ClaimedMessage] = []
         self.setup = setup
+        self._event_class = Notify if setup.commits_jobs else Changed
         self.metadata = sa.MetaData()
         self._effects = sa.Table(
             "overlap_effect",
@@ -119,7 +131,7 @@ class Process:
             "shop",
             engine,
             metadata=self.metadata,
-            events=[Changed],
+            events=[self._event_class],
             archive=setup.is_read_model,
             settings={"durable.lease": LEASE},
             tracing=False,
@@ -140,9 +152,18 @@ class Process:
         self._subscribers = self._runtime._handlers.build(subscriptions.declared)
         self._firing = self._durable.firing(_ROLES, self.store)
         self._read_model = subscriptions.read_models().get(main_name)
+        self._jobs = JobInsert(
+            engine, self.app.store.table, self._durable.tables, self._durable.group
+        )
 
     def register(self) -> None:
         self._runtime.register()
+        if self.setup.commits_jobs:
+            with self.app.engine.connect() as connection:
+                self._jobs.verify(connection)
+
+    def send_heartbeat(self) -> None:
+        self.store.heartbeat(list(self.store._declared.values()))
 
     def close(self) -> None:
         self._transactions.close()
@@ -151,9 +172,10 @@ class Process:
     def encode(self, number: int) -> OutboxMessage:
         message_id = message_id_of(number)
         # A job's name is its aggregate type.
-        job_key = (Changed.event_type, default_job_key(message_id))
+        key_owner = message_id_of(FIRST_EVENT) if number == FOLLOWER else message_id
+        job_key = (self._event_class.event_type, default_job_key(key_owner))
         aggregate_type, aggregate_id = AGGREGATE if self.setup.is_versioned else job_key
-        event = Changed(
+        event = self._event_class(
             event_id=message_id,
             aggregate_id=aggregate_id,
             occurred_at=dt.datetime(2026, 1, 1, tzinfo=dt.UTC),
@@ -170,6 +192,16 @@ class Process:
         events = [ReceivedEvent(message=self.encode(number)) for number in numbers]
         stored = self.store.store_and_claim(events, self._requests() if may_claim else ())
         self.queues += stored.queues
+
+    def enqueue(self, numbers: Sequence[int], isolation_level: str) -> None:
+        """Run a business transaction that stores jobs without a key."""
+        messages = [self.encode(number) for number in numbers]
+        declared = {Notify.event_type: self.setup.subscribers}
+        with self.app.engine.connect() as connection:
+            connection.execution_options(isolation_level=isolation_level)
+            stored = self._jobs.store(connection, messages, declared)
+            assert stored is not None, "the jobs were left to a sender"
+            connection.commit()
 
     def claim_row(self, stored: StoredMessage) -> None:
         """Claim a committed outbox row, as the eager publisher does."""
@@ -190,7 +222,7 @@ class Process:
             self.store.copy_in,
             request=CopyRequest(limit=_BATCH_SIZE, max_bytes=100_000),
             claims=self._requests(),
-            retention=dt.timedelta.max,  # the ids are from 1970
+            retention=dt.timedelta.max,
         )
         copied = self.app.store.internals.copy_due(statement)
         self.queues += copied.queues
@@ -299,9 +331,15 @@ class Process:
         return [subscriber.request(limit, self.queues) for subscriber in self._subscribers]
 
     def _declare_subscribers(self, main_name: str) -> None:
-        def handler(event: Changed, session: Session) -> None:
+        event_class = self._event_class
+
+        def with_session(event: event_class, session: Session) -> None:
             raise AssertionError("Process.handle writes the effects")
 
+        def without_session(event: event_class) -> None:
+            raise AssertionError("Process.handle writes the effects")
+
+        handler = with_session if self.setup.has_session else without_session
         if self.setup.is_read_model:
             self.app.read_model(main_name, tables=[self._effects])(handler)
         else:

@@ -42,6 +42,19 @@ def test_a_rename_does_not_requeue_an_event_that_a_suspended_handler_commits(dat
     assert "2 rename: (blocked)" in result.log
 
 
+@on_each_server
+def test_an_open_transaction_with_a_job_does_not_block_a_worker(database):
+    scenario = Scenario(
+        database, "unqueued", scenarios.pending, operations.enqueue_repeatable, operations.work
+    )
+
+    with Runner(database, scenario.setup) as runner:
+        results = list(runner.run(scenario))
+
+    assert results
+    assert [str(result) for result in results if result.problems] == []
+
+
 @pytest.mark.slow
 @on_each_server
 def test_a_stuck_schedule_is_reported_by_name_and_its_locks_are_released(database):
