@@ -43,6 +43,17 @@ def test_a_rename_does_not_requeue_an_event_that_a_suspended_handler_commits(dat
 
 
 @on_each_server
+def test_a_rename_removes_the_queue_that_a_suspended_owner_gives_its_job(database):
+    scenario = Scenario(database, "unqueued", scenarios.stopped, operations.fail, operations.rename)
+
+    with Runner(database, scenario.setup) as runner:
+        (result,) = runner.run(scenario, only_step=4)
+
+    assert not result.problems, str(result)
+    assert "2 rename: (blocked)" in result.log
+
+
+@on_each_server
 def test_an_open_transaction_with_a_job_does_not_block_a_worker(database):
     scenario = Scenario(
         database, "unqueued", scenarios.pending, operations.enqueue_repeatable, operations.work

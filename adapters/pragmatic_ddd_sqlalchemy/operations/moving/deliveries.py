@@ -119,6 +119,11 @@ class DeliveryMove:
         """Count a takeover for each claimed delivery, because its call may have been cut off."""
         queues = self.tables.queues
         table = self.tables.deliveries
+        # These come first, because a suspended owner may still give one a queue.
+        unqueued = sa.update(table).where(belongs_to(table, keys), table.c.claim_at.is_not(None))
+        claimed = unqueued.where(table.c.claim_token.is_not(None))
+        self.connection.execute(claimed.values(takeovers=table.c.takeovers + 1))
+        self.connection.execute(unqueued.values(claim_token=None, claim_at=None))
         is_moved = belongs_to(queues, keys)
         claims = sa.select(*queues.c["queue_key", "head", "claimed"]).where(
             is_moved, queues.c.claimed > 0
@@ -129,10 +134,6 @@ class DeliveryMove:
             )
             self.connection.execute(in_claim.values(takeovers=table.c.takeovers + 1))
         self.connection.execute(sa.delete(queues).where(is_moved))
-        unqueued = sa.update(table).where(belongs_to(table, keys), table.c.claim_at.is_not(None))
-        claimed = unqueued.where(table.c.claim_token.is_not(None))
-        self.connection.execute(claimed.values(takeovers=table.c.takeovers + 1))
-        self.connection.execute(unqueued.values(claim_token=None, claim_at=None))
 
     def _lock_unfinished(self, keys: Iterable[SubscriberKey]) -> None:
         """Wait for handlers that have outlived their lease, whose deliveries may still finish."""
