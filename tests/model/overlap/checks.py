@@ -120,7 +120,7 @@ class Outcome:
 
 
 def misplaced_deliveries(rows: Rows) -> Iterator[str]:
-    """Yield the deliveries that no claim would find, or that two claims could hold at once."""
+    """Yield the deliveries that no claim could run, or that two claims could hold at once."""
     queues = {queue.queue_key: queue for queue in rows["durable_queue"]}
     for row in rows["durable_delivery"]:
         name = f"event {number_of(row.message_id)} of {row.subscriber}"
@@ -129,6 +129,8 @@ def misplaced_deliveries(rows: Rows) -> Iterator[str]:
         is_unfinished = row.status not in ("DONE", "SKIPPED")
         if is_queued + (row.claim_at is not None) != is_unfinished:
             yield f"{name} is {row.status}, with {is_queued=} and claim_at={row.claim_at}"
+        if is_unfinished and row.payload is None:
+            yield f"{name} has lost its payload"
         if row.claim_token and queue is not None and queue.claimed:
             yield f"{name} is claimed, and so is another job with its key"
 
