@@ -41,6 +41,18 @@ def test_a_success_ends_the_claim(store, database):
 
 
 @on_every_database
+def test_a_failure_is_stored_in_a_queue(store, database):
+    commit_jobs(database, [a_job(1)])
+    (queue,) = claim_jobs(store)
+
+    queue.result = DeliveryResult(status=DeliveryStatus.FAILED, error="down", counted=True)
+    assert not store.release([queue])
+
+    assert states(database) == [("FAILED", 1)]
+    assert rows(database, _QUEUES) == [(0,)]
+
+
+@on_every_database
 def test_an_expired_claim_is_taken_over_without_an_attempt(store, database):
     commit_jobs(database, [a_job(1)])
     (stale,) = claim_jobs(store)
