@@ -12,6 +12,7 @@ from sqlalchemy.orm import Session
 
 from pragmatic_ddd import DomainEvent
 from pragmatic_ddd.domain.events import default_job_key
+from pragmatic_ddd.domain.identifiers import uuid7_text
 from pragmatic_ddd.errors import ClaimLostError
 from pragmatic_ddd.ports import OutboxMessage
 from pragmatic_ddd.ports.consumer import ReceivedEvent
@@ -99,6 +100,11 @@ def number_of(message_id: str) -> int:
     return int(message_id[-12:])
 
 
+def _job_id_of(number: int) -> str:
+    """Return a new id if possible, because MariaDB locks the neighbours of a reused one."""
+    return message_id_of(number) if number == FIRST_EVENT else f"{uuid7_text()[:-12]}{number:012}"
+
+
 class Process:
     """An application without threads: the operations make their calls.
 
@@ -170,8 +176,8 @@ class Process:
         self._transactions.close()
         self.app.store.close()
 
-    def encode(self, number: int) -> OutboxMessage:
-        message_id = message_id_of(number)
+    def encode(self, number: int, message_id: str | None = None) -> OutboxMessage:
+        message_id = message_id or message_id_of(number)
         # A job's name is its aggregate type.
         key_owner = message_id_of(FIRST_EVENT) if number == FOLLOWER else message_id
         job_key = (self._event_class.event_type, default_job_key(key_owner))
@@ -196,7 +202,7 @@ class Process:
 
     def enqueue(self, numbers: Sequence[int], isolation_level: str) -> None:
         """Run a business transaction that stores jobs without a key."""
-        messages = [self.encode(number) for number in numbers]
+        messages = [self.encode(number, _job_id_of(number)) for number in numbers]
         declared = {Notify.event_type: self.setup.subscribers}
         with self.app.engine.connect() as connection:
             connection.execution_options(isolation_level=isolation_level)
