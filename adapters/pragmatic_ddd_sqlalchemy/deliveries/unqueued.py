@@ -10,6 +10,10 @@ never loses its queue again, so retries, renewals, takeovers and repairs know on
 
 A handler with a session locks its delivery during the call, which would block the renewal of a
 lease on that row. Its claim therefore creates the queue.
+
+Another job can *borrow* the generated key. Its sender cannot see an uncommitted owner of that key,
+and the owner's claim cannot see an uncommitted queue. A job with a borrowed key is therefore
+claimed only by a later transaction, which first moves the owner to that queue.
 """
 
 from collections.abc import Collection, Sequence
@@ -54,6 +58,7 @@ class UnqueuedRows:
         self._lock = deliveries.select(UnqueuedRow, by="id", for_update=True)
         self._reserve = queues.insert(" ".join(column_names(NewQueue)), or_add_to="tail")
         self._reserved = queues.select(QueueRow, by="queue_key")
+        self._lead = queues.update("head tail claimed claim_token due_at")
         self._place = deliveries.update("seq takeovers claim_token claim_at")
 
     def try_add_queues(
@@ -75,7 +80,7 @@ class UnqueuedRows:
         """Move locked deliveries and their claims to queues, and return those by their keys.
 
         A queue exists already if a job that was given this one's generated key was committed first.
-        The delivery then goes to its end, and loses any claim.
+        The delivery then goes to its end, or to its front if it is claimed and the queue is not.
         """
         rows = sorted(rows, key=lambda row: row["queue_key"])
         self._reserve.execute(connection, [_queue_of(connection, row) for row in rows])
@@ -84,11 +89,16 @@ class UnqueuedRows:
         changes = []
         for row in rows:
             queue = queues[row["queue_key"]]
-            has_lost_claim = row["claim_token"] is not None and queue["tail"] > 1
+            seq = queue["tail"] - 1
+            if row["claim_token"] and not queue["claim_token"]:
+                seq = queue["head"] - 1
+                queue = self._put_in_front(connection, row, queue)
+                queues[row["queue_key"]] = queue
+            has_lost_claim = row["claim_token"] is not None and seq > queue["head"]
             changes.append(
                 {
                     "id": row["id"],
-                    "seq": queue["tail"] - 1,
+                    "seq": seq,
                     "takeovers": row["takeovers"] + has_lost_claim,
                     "claim_token": None,
                     "claim_at": None,
@@ -96,6 +106,15 @@ class UnqueuedRows:
             )
         self._place.execute(connection, changes)
         return queues
+
+    def _put_in_front(
+        self, connection: sa.Connection, row: UnqueuedRow, queue: QueueRow
+    ) -> QueueRow:
+        """Give a queue the delivery's claim, and trade its reserved position for a first one."""
+        positions = {"head": queue["head"] - 1, "tail": queue["tail"] - 1}
+        self._lead.execute(connection, [{**_queue_of(connection, row), **positions}])
+        (changed,) = self._reserved.fetch(connection, [QueueKey(queue_key=row["queue_key"])])
+        return changed
 
     def _with_keys(self, connection: sa.Connection, keys: Collection[str]) -> list[UnqueuedRow]:
         positions = [QueuePosition(queue_key=key, seq=UNQUEUED_SEQ) for key in keys]

@@ -14,6 +14,7 @@ from pragmatic_ddd_sqlalchemy.durable.rows import (
     DeliveryReference,
     QueueKey,
     delivered_message,
+    owner_of_key,
 )
 
 # Below the length at which a batch is split, which would encode it again.
@@ -88,7 +89,8 @@ class NewRows:
             if queue["subscriber"] != request.subscriber:
                 continue
             for delivery in queued[:remaining]:
-                if delivery["event_type"] not in event_types:
+                is_borrowed = owner_of_key(delivery["aggregate_id"], delivery["message_id"])
+                if is_borrowed or delivery["event_type"] not in event_types:
                     break
                 queue["claimed"] += 1
                 queue["claim_token"] = self.claim_token

@@ -3,6 +3,7 @@
 import datetime as dt
 from typing import TypedDict
 
+from pragmatic_ddd.domain.events import default_job_key, is_default_job_key
 from pragmatic_ddd.ports.deliveries import ClaimedDelivery
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_sqlalchemy.rows import message_of
@@ -213,6 +214,13 @@ def claimed_delivery(row: ClaimRow) -> ClaimedDelivery:
 def is_kept(queue: QueueRow) -> bool:
     """Return whether a queue is claimed only because a handler outlasts its timeout."""
     return bool(queue["claim_token"]) and not queue["claimed"]
+
+
+def owner_of_key(key: str, message_id: str) -> str | None:
+    """Return the id of the other job for which a key was generated. That job may be unqueued."""
+    if not is_default_job_key(key) or key == default_job_key(message_id):
+        return None
+    return key.removeprefix(default_job_key(""))
 
 
 def claimed_positions(queue: QueueRow) -> list[QueuePosition]:

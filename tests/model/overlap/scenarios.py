@@ -82,6 +82,7 @@ def dead(context: Context) -> None:
 def behind_follower(context: Context) -> None:
     """The owner has claimed a job with the first job's key, before that job was committed."""
     op.follow(context)
+    context.owner.claim()
     op.enqueue(context)
     context.ledger.same_key = (FOLLOWER, FIRST_EVENT)
 

@@ -36,9 +36,9 @@ def commit_jobs(engine, jobs):
     return [] if stored is None else stored.messages
 
 
-def send_job(store, job):
-    """Store a job as a sender does."""
-    store.store([ReceivedEvent(message=job)])
+def send_job(store, job, requests=()):
+    """Store a job as a sender does, and return what it has claimed on insert."""
+    return store.store_and_claim([ReceivedEvent(message=job)], requests).queues
 
 
 def claim_jobs(store, subscriber="ship", *, limit=1000, depends_on=(), **fields):

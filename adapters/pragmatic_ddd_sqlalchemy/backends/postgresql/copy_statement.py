@@ -22,7 +22,6 @@ from typing import Any, TypedDict
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.durable.config import BASE_RETENTION
-from pragmatic_ddd.domain.events import default_job_key
 from pragmatic_ddd.domain.identifiers import derived_uuid7_text
 from pragmatic_ddd.ports.deliveries import (
     MAX_CLAIM_BYTES,
@@ -74,8 +73,8 @@ locked AS MATERIALIZED (
     WHERE consumer_group = {group} AND (event_type IN (SELECT event_type FROM locked)) IS TRUE
 )"""
 
-# An ordinary row is new and readable, has no delivery yet, follows neither an unqueued job nor a
-# later version, and has a subscription for each declared subscriber. Its id is a recent UUIDv7; see
+# An ordinary row is new and readable, has no delivery yet, has no borrowed key, follows no later
+# version, and has a subscription for each declared subscriber. Its id is a recent UUIDv7; see
 # ``_oldest_id``.
 # `gap` is the oldest unsent row of an aggregate that is not among the ordinary rows.
 _SELECT_ORDINARY = """
@@ -90,10 +89,7 @@ ordinary AS MATERIALIZED (
         AND message_id COLLATE "C" >= CAST(:oldest_id AS text)
         AND (SELECT bool_or(d.consumer_group = {group}) FROM {deliveries} AS d
             WHERE d.message_id = o.message_id) IS NOT TRUE
-        AND (NOT starts_with(aggregate_id, CAST(:key_prefix AS text)) OR (
-            SELECT bool_or(d.claim_at IS NOT NULL) FROM {deliveries} AS d
-            WHERE d.message_id = substr(o.aggregate_id, length(CAST(:key_prefix AS text)) + 1)
-        ) IS NOT TRUE)
+        AND NOT {has_borrowed_key}
         AND (aggregate_version IS NULL OR aggregate_version = highest_version AND (
             SELECT bool_or({has_later_version}) FROM (
                 SELECT {queue_key} AS queue_key, aggregate_version, message_id,
@@ -260,7 +256,6 @@ class CopyStatement:
             "reads_messages": request.reads_messages,
             "readable_headers": _READABLE_HEADERS,
             "oldest_id": _oldest_id(now, retention),
-            "key_prefix": default_job_key(""),
             "declared": as_json(list(declared)),
             "claim_limits": as_json(claim_limits),
             "claim_token": token,

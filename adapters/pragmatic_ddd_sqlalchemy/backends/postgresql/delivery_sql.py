@@ -9,6 +9,7 @@ see ``single_statements``. Two things differ from a transaction:
   input, and ``= ANY (ARRAY[key])`` rules out hash and merge joins.
 """
 
+from pragmatic_ddd.domain.events import default_job_key
 from pragmatic_ddd_sqlalchemy.backends.interfaces.deliveries import DONE
 from pragmatic_ddd_sqlalchemy.durable.late_events import IS_LATER_VERSION
 from pragmatic_ddd_sqlalchemy.durable.tables import QUEUE_KEY_LENGTH
@@ -52,6 +53,10 @@ FRAGMENTS = {
         || CASE WHEN is_ordered = 0 THEN convert_to(message_id, 'UTF8')
         ELSE convert_to(aggregate_type, 'UTF8') || {nul} || convert_to(aggregate_id, 'UTF8') END
     ), 'hex'), {queue_key_length})""",
+    # As ``owner_of_key`` decides it; see ``deliveries.unqueued``.
+    "has_borrowed_key": """CASE WHEN starts_with(aggregate_id, {key_prefix})
+        THEN aggregate_id <> {key_prefix} || message_id ELSE false END""",
+    "key_prefix": f"'{default_job_key('')}'",
     "queue_key_length": str(QUEUE_KEY_LENGTH),
     "nul": "decode('00', 'hex')",
     "lease_end": "{now} + make_interval(secs => CAST(:lease AS float))",
@@ -171,6 +176,7 @@ CLAIM = """
         SELECT {claim_columns}, COALESCE(octet_length(payload), 0) AS bytes,
             seq = share.head + row_number() OVER in_queue - 1 AND bool_and(
                 status <> 'FAILED' AND due_at <= {now} AND event_type = ANY (share.event_types)
+                AND NOT {has_borrowed_key}
             ) OVER in_queue AS is_runnable
         FROM {deliveries}
         WHERE queue_key = share.queue_key AND seq >= share.head AND seq < share.head + share.depth

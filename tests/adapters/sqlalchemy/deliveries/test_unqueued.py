@@ -15,7 +15,7 @@ from tests.support.durable.committed_jobs import (
     send_job,
 )
 from tests.support.durable.service import HOUR, TABLES, on_every_database, rows, states
-from tests.support.durable.store_steps import finish
+from tests.support.durable.store_steps import finish, request_for
 
 _QUEUES = "SELECT claimed FROM durable_queue"
 
@@ -87,6 +87,32 @@ def test_a_job_waits_for_an_earlier_one_that_has_its_key(store, database):
     assert not claim_jobs(store)
     finish(store, queues)
     assert numbers(claim_jobs(store)) == [1]
+
+
+@on_every_database
+@pytest.mark.parametrize("is_renewed", [False, True])
+def test_a_job_waits_for_the_running_owner_of_its_key_that_its_sender_could_not_see(
+    store, database, is_renewed
+):
+    commit_jobs(database, [a_job(1)])
+    (owner,) = claim_jobs(store)
+    with database.begin() as connection:
+        row = connection.execute(TABLES.deliveries.select()).one()._asdict()
+        connection.execute(TABLES.deliveries.delete())
+    assert not send_job(store, a_job(2, key_of=1), [request_for()])
+    with database.begin() as connection:
+        connection.execute(TABLES.deliveries.insert(), row)
+
+    if is_renewed:
+        store.renew([owner])
+        assert owner.deadline
+    assert not claim_jobs(store)
+
+    finish(store, [owner])
+    queues = claim_jobs(store)
+    assert numbers(queues) == [2]
+    finish(store, queues)
+    assert rows(database, _QUEUES) == []
 
 
 @pytest.mark.usefixtures("store")
