@@ -79,6 +79,14 @@ def test_the_release_of_a_finished_job_frees_the_queue_that_it_has_got(store, da
 
 
 @on_every_database
+def test_a_job_stays_behind_the_waiting_owner_of_its_key(store, database):
+    commit_jobs(database, [a_job(1)])
+    send_job(store, a_job(2, key_of=1))
+
+    assert numbers(claim_jobs(store, limit=1)) == [1]
+
+
+@on_every_database
 def test_a_job_waits_for_an_earlier_one_that_has_its_key(store, database):
     send_job(store, a_job(2, key_of=1))
     queues = claim_jobs(store)
