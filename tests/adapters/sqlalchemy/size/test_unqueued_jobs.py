@@ -30,6 +30,8 @@ def _reads(store, engine, counter, job):
     succeeding, renewed = count("the first claim", lambda: claim_jobs(store, limit=2))
     count("a success", lambda: finish(store, [succeeding]))
     count("a renewal", lambda: store.renew([renewed]))
+    count("a release without a call", lambda: store.release([renewed]))
+    count("a claim of its older queue", lambda: claim_jobs(store, limit=1))
     count("a claim with a session", lambda: claim_jobs(store, limit=1, marks_deliveries=True))
     return reads
 
