@@ -118,7 +118,14 @@ class Simulation:
         new = self._new_published_event()
         received = self._reference.received
         events = [*self._random.choices(received, k=len(received) // 2 + 1), new]
-        self._receive(worker, events)
+        self._receive(worker, [event for event in events if not self._may_change_its_id(event)])
+
+    def _may_change_its_id(self, event: Event) -> bool:
+        """After a purge, a copy can get the shared id, and its dependent then does not wait."""
+        stored = self._reference.deliveries
+        is_purged = ("ordered", event.number) not in stored
+        has_dependent = ("dependent", event.number) in stored
+        return event.message_id in self._shared_ids and is_purged and has_dependent
 
     def store_with_used_id(self, worker: Worker) -> None:
         """Store events that have the id of a stored one, but another type or aggregate."""
