@@ -6,7 +6,7 @@ serve the job's history.
 """
 
 import datetime as dt
-from collections import Counter
+import threading
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple, TypedDict
 
@@ -22,7 +22,12 @@ from pragmatic_ddd_sqlalchemy.backends.selection import backend_of, transactions
 from pragmatic_ddd_sqlalchemy.connections.limits import check_character_set, check_packet_size
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import check_not_rolled_back
 from pragmatic_ddd_sqlalchemy.durable.new_rows import NewDelivery
-from pragmatic_ddd_sqlalchemy.durable.rows import UNQUEUED_SEQ, DeliveryMessage, StoredTime
+from pragmatic_ddd_sqlalchemy.durable.rows import (
+    UNQUEUED_SEQ,
+    DeliveryMessage,
+    StoredTime,
+    owner_of_key,
+)
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables, hashed_key
 from pragmatic_ddd_sqlalchemy.errors import translated
 from pragmatic_ddd_sqlalchemy.primitives.sql import Values, as_rows, column_names, schema_of
@@ -75,6 +80,8 @@ class JobInsert:
         self._tables = tables
         self._group = group
         self._session_name: str | None = None
+        self._last_lender_id = ""
+        self._lock = threading.Lock()
         self._queries: dict[int, TableSql] = {}
         backend = backend_of(engine.dialect)
         self._session_sql = backend.deliveries.session_name
@@ -115,7 +122,8 @@ class JobInsert:
         Raises:
             OutboxStoreError: The database has failed or refused a job. Roll back.
         """
-        jobs = _jobs_without_key(messages, declared)
+        self._note_lent_keys(messages)
+        jobs = [message for message in messages if _is_job_without_key(message, declared)]
         if not jobs or not self._has_own_tables(connection):
             return None
         with translated(connection, self._outbox):
@@ -128,14 +136,22 @@ class JobInsert:
             now = utc(found[0]["clock"])
             subscriptions = _immediate(found, declared)
             names = {subscription.event_type for subscription in subscriptions}
-            oldest_id = derived_uuid7_text(now - _MAX_ID_AGE)
-            jobs = [job for job in jobs if job.event_type in names and job.message_id >= oldest_id]
+            last_old_id = max(derived_uuid7_text(now - _MAX_ID_AGE), self._last_lender_id)
+            jobs = [job for job in jobs if job.event_type in names and job.message_id > last_old_id]
             if not jobs:
                 return None
             rows = [row_of(job) for job in jobs]
             check_packet_size(connection, rows)
             self._rows.insert(connection, rows, subscriptions, now)
         return StoredJobs(jobs, {subscription.subscriber for subscription in subscriptions})
+
+    def _note_lent_keys(self, messages: Sequence[OutboxMessage]) -> None:
+        """A job must not overtake an unsent one that has its key. Remembering one id is enough."""
+        for message in messages:
+            lender_id = owner_of_key(message.aggregate_id, message.message_id)
+            if lender_id is not None and _is_uuid7(lender_id):
+                with self._lock:
+                    self._last_lender_id = max(self._last_lender_id, lender_id)
 
     def _has_own_tables(self, connection: sa.Connection) -> bool:
         has_own_schema = schema_of(self._outbox, connection) == schema_of(
@@ -223,21 +239,18 @@ class _InsertInSteps:
         return hashed_key(self._group, subscription.subscriber, *scope)
 
 
-def _jobs_without_key(
-    messages: Sequence[OutboxMessage], names: Collection[str]
-) -> list[OutboxMessage]:
-    """Return the jobs whose key is generated from their UUIDv7, and not passed to another job."""
-    jobs = [message for message in messages if message.aggregate_type in names]
-    key_counts = Counter(job.aggregate for job in jobs)
-    return [
-        job
-        for job in jobs
-        if job.event_type == job.aggregate_type
-        and job.aggregate_id == default_job_key(job.message_id)
-        and len(job.message_id) == _UUID_LENGTH
-        and job.message_id[_UUID_VERSION_INDEX] == "7"
-        and key_counts[job.aggregate] == 1
-    ]
+def _is_job_without_key(message: OutboxMessage, names: Collection[str]) -> bool:
+    """Return whether it is one of these jobs, and its key is generated from its own UUIDv7."""
+    return (
+        message.event_type in names
+        and message.aggregate_type == message.event_type
+        and message.aggregate_id == default_job_key(message.message_id)
+        and _is_uuid7(message.message_id)
+    )
+
+
+def _is_uuid7(text: str) -> bool:
+    return len(text) == _UUID_LENGTH and text[_UUID_VERSION_INDEX] == "7"
 
 
 def _immediate(

@@ -321,6 +321,20 @@ def test_a_job_with_the_key_of_a_waiting_job_stays_behind_its_failure(web, new_e
 
 
 @on_every_database
+def test_a_job_does_not_overtake_an_unsent_job_that_was_given_its_key(web, new_engine, database):
+    owner = Write(label="second")
+    commit(web, Write(aggregate_id=owner.aggregate_id, label="first"))
+    commit(web, owner)
+    commit(web, Write(label="other"))
+    assert rows(database, _OUTBOX) == [("PENDING",), ("PENDING",), ("SENT",)]
+
+    with an_app(new_engine(), routers=[writing_router()]) as worker:
+        assert worker.wait_until_idle(PATIENCE)
+
+    assert [label for label in notes(database) if label != "other"] == ["first", "second"]
+
+
+@on_every_database
 def test_a_failed_job_is_retried_from_a_queue(new_engine, database):
     def fail(_job):
         raise ValueError("down")

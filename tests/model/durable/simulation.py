@@ -188,7 +188,9 @@ class Simulation:
 
     def enqueue_before_job(self, worker: Worker) -> None:
         job = self._new_job()
-        self._commit(worker, [self._new_job(job.aggregate)])
+        # Another process has enqueued it, or the owner of the key would pass the sender too.
+        self._jobs.append(self._new_job(job.aggregate))
+        self._receive(worker, self._jobs[-1:])
         self._random.choice([self.claim, self.fail, self.complete])(worker)
         self._commit(worker, [job])
 

@@ -117,7 +117,6 @@ class Process:
     def start(self) -> None:
         """Register the subscribers, and forget what earlier scans for timeouts have cached."""
         self.store.register(_REGISTRATIONS)
-        self.store.event_types()  # a claim learns of dependents from the store's latest read
         with self.app.engine.connect() as connection:
             self._jobs.verify(connection)
         self._firing = self._setup.firing(["relay", "consume"], self.store)

@@ -165,7 +165,6 @@ class Process:
     def register(self) -> None:
         self._runtime.register()
         if self.setup.commits_jobs:
-            self.store.event_types()  # a claim learns of dependents from the store's latest read
             with self.app.engine.connect() as connection:
                 self._jobs.verify(connection)
 

@@ -73,8 +73,8 @@ locked AS MATERIALIZED (
     WHERE consumer_group = {group} AND (event_type IN (SELECT event_type FROM locked)) IS TRUE
 )"""
 
-# An ordinary row is new and readable, has no delivery yet, has no borrowed key, follows no later
-# version, and has a subscription for each declared subscriber. Its id is a recent UUIDv7; see
+# An ordinary row is new and readable, has no delivery yet, follows neither an unqueued job nor a
+# later version, and has a subscription for each declared subscriber. Its id is a recent UUIDv7; see
 # ``_oldest_id``.
 # `gap` is the oldest unsent row of an aggregate that is not among the ordinary rows.
 _SELECT_ORDINARY = """
@@ -89,7 +89,7 @@ ordinary AS MATERIALIZED (
         AND message_id COLLATE "C" >= CAST(:oldest_id AS text)
         AND (SELECT bool_or(d.consumer_group = {group}) FROM {deliveries} AS d
             WHERE d.message_id = o.message_id) IS NOT TRUE
-        AND NOT {has_borrowed_key}
+        AND NOT {follows_unqueued_job}
         AND (aggregate_version IS NULL OR aggregate_version = highest_version AND (
             SELECT bool_or({has_later_version}) FROM (
                 SELECT {queue_key} AS queue_key, aggregate_version, message_id,
@@ -119,7 +119,7 @@ sent AS (
     RETURNING id, created_at, {message_columns}
 ), copies AS MATERIALIZED (
     SELECT *, row_number() OVER in_queue - count(*) OVER (PARTITION BY queue_key) - 1 AS seq,
-        bool_and(claim_limit IS NOT NULL) OVER in_queue
+        bool_and(claim_limit IS NOT NULL AND NOT {has_borrowed_key}) OVER in_queue
             AND count(claim_limit) OVER (PARTITION BY subscriber ORDER BY id) <= claim_limit
             AS is_claimed
     FROM (

@@ -53,7 +53,12 @@ FRAGMENTS = {
         || CASE WHEN is_ordered = 0 THEN convert_to(message_id, 'UTF8')
         ELSE convert_to(aggregate_type, 'UTF8') || {nul} || convert_to(aggregate_id, 'UTF8') END
     ), 'hex'), {queue_key_length})""",
-    # As ``owner_of_key`` decides it; see ``deliveries.unqueued``.
+    # For the row `o`; see ``deliveries.unqueued``. Every job with a delay has a borrowed key, so
+    # that alone must not rule out a shortcut.
+    "follows_unqueued_job": """CASE WHEN {has_borrowed_key} THEN (
+        SELECT bool_or(d.claim_at IS NOT NULL) FROM {deliveries} AS d
+        WHERE d.message_id = substr(o.aggregate_id, length({key_prefix}) + 1)) END IS TRUE""",
+    # As ``owner_of_key`` decides it.
     "has_borrowed_key": """CASE WHEN starts_with(aggregate_id, {key_prefix})
         THEN aggregate_id <> {key_prefix} || message_id ELSE false END""",
     "key_prefix": f"'{default_job_key('')}'",
@@ -176,9 +181,9 @@ CLAIM = """
         SELECT {claim_columns}, COALESCE(octet_length(payload), 0) AS bytes,
             seq = share.head + row_number() OVER in_queue - 1 AND bool_and(
                 status <> 'FAILED' AND due_at <= {now} AND event_type = ANY (share.event_types)
-                AND NOT {has_borrowed_key}
+                AND NOT {follows_unqueued_job}
             ) OVER in_queue AS is_runnable
-        FROM {deliveries}
+        FROM {deliveries} AS o
         WHERE queue_key = share.queue_key AND seq >= share.head AND seq < share.head + share.depth
         WINDOW in_queue AS (ORDER BY seq ROWS UNBOUNDED PRECEDING)
         ORDER BY seq LIMIT GREATEST(share.remaining, 0)
