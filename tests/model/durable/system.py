@@ -112,11 +112,13 @@ class Process:
             LEASE * HOUR,
             event_names=self._setup.event_names,
         )
-        self._jobs = JobInsert(engine, self.app.store.table, self._setup.tables, self._setup.group)
 
     def start(self) -> None:
         """Register the subscribers, and forget what earlier scans for timeouts have cached."""
         self.store.register(_REGISTRATIONS)
+        self._jobs = JobInsert(
+            self.app.engine, self.app.store.table, self._setup.tables, self._setup.group
+        )
         with self.app.engine.connect() as connection:
             self._jobs.verify(connection)
         self._firing = self._setup.firing(["relay", "consume"], self.store)
