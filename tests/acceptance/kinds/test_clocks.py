@@ -18,6 +18,7 @@ from tests.support.outbox_builders import seconds
 
 _WALL_CLOCKS = {"now", "utcnow", "today", "time_ns", "localtime", "gmtime"}
 _NOT_THE_OUTBOX = {
+    "call_timing.py",  # the latency in a metric, which decides nothing
     "clock.py",  # the application's clock, for its domain
     "events/dead_letter_headers.py",  # the time in the header of a consumer's dead letter
     "events/dead_letters.py",  # the same header on its redrive

@@ -145,7 +145,7 @@ def live_ddl(engine, schema=None):
                 text = text.replace("claim_at DATETIME)", "claim_at DATETIME\n)")
             else:
                 text = run(f"SHOW CREATE TABLE {name}").one()[1]
-            described[name] = sorted(line.strip(", ") for line in text.splitlines())
+            described[name] = sorted(line.strip(", ") for line in text.splitlines() if line)
         return described
 
 
