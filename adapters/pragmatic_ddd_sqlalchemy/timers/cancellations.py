@@ -9,7 +9,7 @@ from pragmatic_ddd_sqlalchemy.durable.rows import StoredTime, TimerSummary
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables, cancellation_table
 from pragmatic_ddd_sqlalchemy.primitives.sql import as_rows, column_names
 from pragmatic_ddd_sqlalchemy.rows import truncated
-from pragmatic_ddd_sqlalchemy.statements.table_access import has_tables, if_readable
+from pragmatic_ddd_sqlalchemy.statements.table_access import if_readable
 from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
 
 
@@ -76,11 +76,9 @@ class Cancellations:
     ) -> list[RowT]:
         """Return the matching records of an outbox, or none if the table cannot be read.
 
-        An erasure fails instead if the table exists, because it would leave their payloads.
+        An erasure fails instead, because it would leave their payloads.
         """
-        if not (
-            has_tables([self.table], connection) if is_erasing else self.is_readable(connection)
-        ):
+        if not (is_erasing or self.is_readable(connection)):
             return []
         columns = self.table.c
         of_timer = {"last_error": columns.note, "fire_at": sa.null()}

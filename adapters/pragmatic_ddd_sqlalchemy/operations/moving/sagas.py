@@ -12,7 +12,7 @@ from pragmatic_ddd.ports.message_headers import PREVIOUS_PLACE
 from pragmatic_ddd.ports.timers import SagaStatus
 from pragmatic_ddd_sqlalchemy.deliveries.selection import UNFINISHED
 from pragmatic_ddd_sqlalchemy.durable.rows import SagaRow
-from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables, hashed_key
+from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables, cancellation_table, hashed_key
 from pragmatic_ddd_sqlalchemy.operations.moving.names import Rename, SubscriberKey
 from pragmatic_ddd_sqlalchemy.operations.outbox_operations import Progress
 from pragmatic_ddd_sqlalchemy.rows import utc
@@ -67,6 +67,10 @@ class SagaRename:
             on_progress(len(new_keys))
         for new_keys in self._pages(timers.aggregate_type, timers.aggregate_id):
             self._update(timers.aggregate_type, new_keys)
+        # Otherwise, an erasure under the new name would leave their payloads.
+        cancelled = cancellation_table(self.tables.timers.metadata, self.tables.timers.schema)
+        of_saga = sa.update(cancelled).where(self._has_old_name(cancelled.c.aggregate_type))
+        self.connection.execute(of_saga.values(aggregate_type=self.name.new))
         # Otherwise, an instance's next event could overtake these.
         unsent = sa.update(self.outbox).where(self._is_unsent)
         self.connection.execute(unsent.values(aggregate_type=self.name.new))

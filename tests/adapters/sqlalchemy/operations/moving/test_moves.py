@@ -549,6 +549,24 @@ def test_a_held_timeout_stays_held(new_engine, renamed_saga_app, command, databa
     assert logs(database) == {"k": "later timeout+echo"}
 
 
+def test_a_cancelled_timeout_is_erased_under_the_new_name(
+    new_engine, renamed_saga_app, command, database
+):
+    with a_saga_app(new_engine()) as old:
+        send(old, Begun, "later")
+        idle(old)
+        [timer] = old.timers.search().entries
+        old.timers.cancel([timer.id])
+    new = renamed_saga_app()
+    assert command(new, RENAME_SAGA).code == 0
+
+    with new:
+        report = new.history.erase("durable.tour", "k", by="ann", reason="request")
+
+    assert rows(database, "SELECT payload FROM durable_cancellation") == []
+    assert report.rows["durable_cancellation"] == 1
+
+
 def test_a_merge_repairs_a_saga_that_was_deployed_first(
     new_engine, renamed_saga_app, command, database
 ):
