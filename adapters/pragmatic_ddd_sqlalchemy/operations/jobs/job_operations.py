@@ -285,7 +285,7 @@ class JobOperations:
         job = self._declarations.job_in(message)  # first, since waiting would not help
         check_finished(view)
         if view.key is not None and self._declarations.is_latest_only(type(job), message):
-            self._check_latest(message, entry)
+            self._check_latest(view, message, entry)
         return self._declarations, message
 
     def _delivered_message(self, message_id: str) -> OutboxMessage | None:
@@ -320,10 +320,14 @@ class JobOperations:
         query = query.order_by((later.c.id + 0).desc()).limit(_LATER_JOBS)
         return self._transactions.read(lambda connection: list(connection.scalars(query)))
 
-    def _check_latest(self, message: OutboxMessage, entry: OutboxEntry | None) -> None:
+    def _check_latest(
+        self, view: JobView, message: OutboxMessage, entry: OutboxEntry | None
+    ) -> None:
         """The copy would supersede a later job that is waiting, or undo one that has run."""
         of_key = MessageFilter(
-            aggregate_type=message.aggregate_type, aggregate_id=message.aggregate_id
+            aggregate_type=message.aggregate_type,
+            aggregate_id=message.aggregate_id,
+            since=view.created_at if view.is_cancelled_timer else None,  # it never had a row id
         )
         outbox = OutboxOperations(self._subscribers.store)
         newest = outbox.search(of_key, limit=_LATER_JOBS, newest_first=True).entries

@@ -5,7 +5,7 @@ import pytest
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_sqlalchemy.operations import JobOperations
 from tests.adapters.sqlalchemy.operations.jobs.receipts import Receipts, SendReceipt
-from tests.support.durable.service import TABLES, change, on_every_database, publish
+from tests.support.durable.service import HOUR, TABLES, change, on_every_database, publish
 
 
 @on_every_database
@@ -65,6 +65,19 @@ def test_with_latest_only_a_copy_cannot_replace_a_later_job(receipts):
         receipts.jobs.run_again(first_id, by="ann")
     receipts.jobs.cancel([later_id], by="ann", reason="wrong")
     assert receipts.jobs._review_run_again(first_id) == ["audit", "index", "mail"]
+
+
+def test_with_latest_only_an_earlier_job_does_not_block_a_cancelled_delayed_one(receipts):
+    receipts.app.subscriber("index", event_type=SendReceipt, latest_only=True)(lambda _: None)
+    receipts.enqueue(SendReceipt(aggregate_id="ann", order_id=1))
+    receipts.work()
+    delayed_id = receipts.enqueue(SendReceipt(aggregate_id="ann", order_id=2), after=HOUR)
+    receipts.jobs.cancel([delayed_id], by="ann", reason="wrong")
+
+    copy_id = receipts.jobs.run_again(delayed_id, by="ann")
+
+    with pytest.raises(SubscriptionError, match=f"replace the later job {copy_id}"):
+        receipts.jobs.run_again(delayed_id, by="ann")
 
 
 def purge_outbox(receipts):
