@@ -135,8 +135,9 @@ class Instruments:
         )
         self._commit_to_handled = Histogram(
             "pragmatic_ddd_commit_to_handled_seconds",
-            "Time from the transaction that raised an event or enqueued a job to the end of its "
-            "successful call. It includes retries and time as a dead letter.",
+            "Time from the creation of an event or job, or its due time, to the end of its "
+            "successful call. It includes the rest of the transaction that stored it, retries and "
+            "time as a dead letter.",
             ["subscriber"],
             buckets=_LATENCY_BUCKETS,
             registry=registry,
