@@ -19,10 +19,10 @@ from pragmatic_ddd_cli import known_names, options, views
 from pragmatic_ddd_cli.advice import with_target
 from pragmatic_ddd_cli.changes import BulkChange, Cutoff, check_selection, report_ignored
 from pragmatic_ddd_cli.loading import load_application
+from pragmatic_ddd_cli.scope import scope_of
 from pragmatic_ddd_cli.targets import APP_VARIABLE, Target, check_sqlite_file
 from pragmatic_ddd_cli.terminal import USAGE_ERROR, CommandError, print_json, print_remark
 from pragmatic_ddd_sqlalchemy.operations import MessageFilter
-from pragmatic_ddd_sqlalchemy.operations.delivery_search import DeliverySearch
 
 BROKER_VARIABLE = "PRAGMATIC_DDD_BROKER"
 _ONLY_BROKER = "this command covers only the dead letters on a broker"
@@ -245,8 +245,10 @@ def _count_in_database(target: Target) -> int | None:
     """Return ``None`` if that fails, because the broker's dead letters need no database."""
     with contextlib.suppress(CommandError, OutboxStoreError), contextlib.closing(target):
         check_sqlite_file(target.operations.store.engine)  # connecting would create it
-        in_outbox = target.operations.count(MessageFilter(statuses=[OutboxStatus.FAILED]))
-        return in_outbox + DeliverySearch(target.subscribers()).count_dead_letters()
+        scope = scope_of(target)
+        if not scope.is_denied:
+            in_outbox = target.operations.count(MessageFilter(statuses=[OutboxStatus.FAILED]))
+            return in_outbox + (scope.deliveries.count_dead_letters() if scope.deliveries else 0)
     return None
 
 

@@ -11,6 +11,7 @@ import typer
 from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.errors import InfrastructureError
 from pragmatic_ddd_cli import known_names, options, views
+from pragmatic_ddd_cli.scope import scope_of
 from pragmatic_ddd_cli.targets import Target, opened
 from pragmatic_ddd_cli.terminal import (
     INTERRUPTED,
@@ -56,14 +57,16 @@ def show(
     limit.
 
     With a type before the id, it shows all rows of that one aggregate. Without an index on
-    `aggregate_id`, it then scans the outbox. For a saga, pass its name and key. For received
-    messages without an aggregate type, pass an empty string.
+    `aggregate_id`, it then scans the outbox. For a saga, pass its name and key. For a renamed
+    aggregate, run the command once for each name. For received messages without an aggregate type,
+    pass an empty string.
 
     It includes the archive, and exits with 1 if it finds nothing. An event is shown as `RECEIVED`
     if it has deliveries, but no row in the outbox or the archive. A saga's timeout is `FIRED`.
 
     --json adds the payloads. Its result has `events`, `timers`, `cancelled_timers`, `sagas`,
-    `total`, `next_offset` and `is_partial`.
+    `total`, `next_offset` and `is_partial`. The last is true if the search has reached a limit, or
+    if MySQL has hidden the `durable_…` tables from the user.
     """
     aggregate_type = None if second is None else first
     aggregate_id = first if second is None else second
@@ -72,6 +75,9 @@ def show(
         timeline = history.timeline(aggregate_type, aggregate_id, limit=limit, offset=offset)
         if timeline.is_partial:
             print_remark(PARTIAL_SEARCH)
+        if scope_of(target).is_denied:  # MySQL hides those tables, so the search has not failed
+            target.mention_unreadable_tables()
+            timeline = attrs.evolve(timeline, is_partial=True)
         if timeline.is_empty:
             raise _not_found(target, aggregate_type, aggregate_id)
     if as_json:

@@ -75,11 +75,13 @@ def detail_json(
 
 def print_jobs(
     views: Sequence[JobView],
-    entries: Sequence[Entry] = (),
+    entries: Sequence[Entry | None] = (),
     columns: Mapping[str, Sequence[object]] | None = None,
 ) -> None:
     """Print one line per view. ``entries`` add the status of each, and ``columns`` other values."""
-    added = {**(columns or {}), **({"STATUS": list(map(_status_of, entries))} if entries else {})}
+    added = dict(columns or {})
+    if entries:
+        added["STATUS"] = [None if entry is None else _status_of(entry) for entry in entries]
     headers = ["MESSAGE", "OUTCOME", "TYPE", "AGGREGATE", "FIELDS", "STORED"]
     rows = [
         [
@@ -125,25 +127,6 @@ def print_job(view: JobView, *, is_in_outbox: bool) -> None:
             print_line(f"Errors of subscriber {state.subscriber}:")
             for line in state.traceback.rstrip().split("\n"):
                 print_line(f"  {line}")
-
-
-def print_jobs_of_id(views: Sequence[JobView], entries: Mapping[str, OutboxEntry]) -> None:
-    """Print one line per job, event or timer, with the status of its outbox row if it has one."""
-    rows = [
-        [
-            view.message_id,
-            _outcome_of(view),
-            view.event_type,
-            view.key if view.is_job else f"{view.aggregate_type} {view.aggregate_id}",
-            view.summary or None,
-            view.created_at,
-            _status_of(entries[view.message_id]) if view.message_id in entries else None,
-            shortened(view.error),
-        ]
-        for view in views
-    ]
-    headers = ["MESSAGE", "OUTCOME", "TYPE", "AGGREGATE", "FIELDS", "STORED", "STATUS", "ERROR"]
-    print_table(headers, rows)
 
 
 def print_all_fields(view: JobView) -> None:

@@ -97,8 +97,10 @@ def list_messages(
     for each subscriber. Without them, the outbox row stands for the whole event. A search that
     includes finished rows may scan the table.
 
-    The JSON result has `messages` and `next_after_id`. Pass the latter as --after-id to get the
-    next page. It is `null` on the last page, and otherwise a number or a text.
+    The JSON result has `messages`, `next_after_id` and `is_partial`. Pass `next_after_id` as
+    --after-id to get the next page. It is `null` on the last page, and otherwise a number or a
+    text. `is_partial` is true if the user may not read the subscribers' rows, or if a search by an
+    id has reached a limit.
 
     Each item of `messages` describes the row, whose `subscriber` and `group` are `null` in the
     outbox. It adds three keys. `outcome` is that of the row's subscriber, or else the outcome over
@@ -126,12 +128,13 @@ def list_messages(
     subscriber is `published`.
 
     `--aggregate ID` without an option that selects rows, and without --aggregate-type, lists what
-    `history show ID` finds, with the same limits, except for the archive. An item without an outbox
-    row has the keys of a search with --field, and `null` as its `id` and `status`.
+    `history show ID` finds, with the same limits. It leaves out the archive, schedules and waiting
+    early events, and names the sagas only on standard error. An item without an outbox row has the
+    keys of a search with --field, and `null` as its `id` and `status`. Only this search includes
+    the jobs that have the id in a field, so pass their message ids to `replay` or `skip`.
     """
     _check_statuses(statuses or (), subscriber, only_outbox=only_outbox, unconfirmed=unconfirmed)
     of_subscriber = subscriber is not None
-    position = listing.Position.parse(after_id, of_subscriber=of_subscriber)
     of_one_table = {
         "--status": statuses,
         "--outbox": only_outbox,
@@ -142,21 +145,13 @@ def list_messages(
     fields = _checked_fields(
         field or (), after, [name for name, given in of_one_table.items() if given]
     )
+    selects_rows = of_subscriber or only_outbox or statuses or unconfirmed or error is not None
+    is_of_id = bool(aggregate_id) and not (selects_rows or aggregate_type)
+    position = listing.Position.parse(None if is_of_id else after_id, of_subscriber=of_subscriber)
     with opened(app, database, table) as target:
         keys = event_type, aggregate_type, aggregate_id, error
         where = options.filter_of(target.operations.database_time, keys, since, until)
         target.mention_unreadable_tables()
-        of_rows = [given for name, given in of_one_table.items() if name != "--after-id"]
-        if aggregate_id and not any([fields, subscriber, aggregate_type, *of_rows]):
-            id_listing.print_page(
-                target.jobs(group),
-                where,
-                limit=limit,
-                offset=position.outbox_id or 0,
-                newest_first=newest_first,
-                as_json=as_json,
-            )
-            return
         if fields:
             group = _group_of(target, subscriber, group)
             found = target.jobs(group).search(fields, where, limit=limit, after=after)
@@ -164,6 +159,17 @@ def list_messages(
             _print_search(attrs.evolve(found, jobs=tuple(jobs.values())), as_json=as_json)
             return
         scope = scope_of(target, subscriber, group, only_outbox=only_outbox)
+        if is_of_id:
+            id_listing.print_page(
+                target.jobs(group),
+                where,
+                limit=limit,
+                after=after_id,
+                newest_first=newest_first,
+                is_denied=scope.is_denied,
+                as_json=as_json,
+            )
+            return
         where = attrs.evolve(where, only_unconfirmed=unconfirmed)
         rows, end = listing.read_page(
             scope, where, statuses or (), limit=limit, after=position, newest_first=newest_first
@@ -173,13 +179,13 @@ def list_messages(
         rows = listing.with_views(rows, target, group)
     next_after_id = end and end.printed(of_subscriber=of_subscriber)
     if as_json:
-        print_json({"messages": [row.as_json() for row in rows], "next_after_id": next_after_id})
+        page = {"messages": [row.as_json() for row in rows], "next_after_id": next_after_id}
+        print_json(page | {"is_partial": scope.is_denied})
     elif not rows:
         print_remark("no messages match")
     else:
         listing.print_rows(rows, of_subscriber=of_subscriber)
-    is_by_event = not (of_subscriber or only_outbox or statuses or unconfirmed or error)
-    if is_by_event and (where != MessageFilter() or not rows):
+    if not selects_rows and (where != MessageFilter() or not rows):
         print_remark(f"not included: {_FINISHED_ELSEWHERE}; {_WHERE_TO_FIND}")
     if next_after_id is not None and not as_json:
         print_remark(f"next page: --after-id {next_after_id}")

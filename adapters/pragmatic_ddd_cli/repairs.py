@@ -19,7 +19,7 @@ from pragmatic_ddd_cli.changes import (
     counted,
     report_ignored,
 )
-from pragmatic_ddd_cli.scope import Scope, scope_of
+from pragmatic_ddd_cli.scope import Scope, check_one_service, scope_of
 from pragmatic_ddd_cli.selection import Selection, of_owner, select_by_filter, select_by_id
 from pragmatic_ddd_cli.targets import Target, opened
 from pragmatic_ddd_cli.terminal import FAILURE, USAGE_ERROR, CommandError, print_remark
@@ -105,6 +105,9 @@ def replay(
             selection = select_by_filter(
                 scope, where, include_skipped=out_of_order, include_retrying=retrying
             )
+        if subscriber is None:
+            groups = [owner.group for owner in selection.subscribers] if group is None else [group]
+            check_one_service(target, groups)
         _explain(selection, where, target, scope)
         owners = {
             owner: target.subscribers(owner.group).named(owner.name)
@@ -220,6 +223,8 @@ def skip(
         keys = event_type, aggregate_type, aggregate_id, error
         where = options.filter_of(target.operations.database_time, keys, since, until, deletes=True)
         scope = scope_of(target, subscriber, group, only_outbox=only_outbox)
+        if subscriber is None and group is not None:
+            check_one_service(target, [group])
         source = scope.source
         check_selection("skip", message_ids, where, select_all=select_all)
         if message_ids:

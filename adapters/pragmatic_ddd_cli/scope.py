@@ -1,5 +1,7 @@
 """The rows that ``list``, ``replay`` and ``skip`` cover: the outbox's, and the subscribers'."""
 
+from collections.abc import Collection
+
 import attrs
 
 from pragmatic_ddd_cli.targets import Target
@@ -8,6 +10,8 @@ from pragmatic_ddd_sqlalchemy.deliveries.selection import UNFINISHED
 from pragmatic_ddd_sqlalchemy.operations import DeliveryOperations, OutboxOperations
 from pragmatic_ddd_sqlalchemy.operations.delivery_search import DeliverySearch
 from pragmatic_ddd_sqlalchemy.operations.status import recorded_destination
+
+_NARROW_DOWN = "pass the --table and the --group of one service, or --outbox, or --subscriber"
 
 
 @attrs.frozen
@@ -31,7 +35,11 @@ class Scope:
 
 
 def scope_of(
-    target: Target, subscriber: str | None, group: str | None, *, only_outbox: bool
+    target: Target,
+    subscriber: str | None = None,
+    group: str | None = None,
+    *,
+    only_outbox: bool = False,
 ) -> Scope:
     """Return what the options select, or raise if they conflict or name nothing."""
     if only_outbox:
@@ -49,3 +57,23 @@ def scope_of(
     # MySQL also denies access to a table that does not exist, as with an outbox wired by hand.
     destination = recorded_destination(target.operations.store)
     return Scope(target.operations, is_denied=destination is None or destination.group is not None)
+
+
+def check_one_service(target: Target, groups: Collection[str]) -> None:
+    """Raise ``CommandError`` if a change of the outbox and these groups spans several services."""
+    if not groups:
+        return
+    if target.app is not None:
+        own_group = target.app.subscribers.group
+    elif (destination := recorded_destination(target.operations.store)) is not None:
+        own_group = destination.group
+    else:
+        return
+    if others := set(groups) - {own_group}:
+        outbox = target.operations.store.table.name
+        owner = "is wired by hand" if own_group is None else f"belongs to group {own_group}"
+        raise CommandError(
+            f"group {min(others)} does not belong to outbox {outbox}, which {owner}, so nothing "
+            f"was changed: {_NARROW_DOWN}",
+            USAGE_ERROR,
+        )

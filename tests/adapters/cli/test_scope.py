@@ -6,6 +6,7 @@ import json
 import pytest
 import sqlalchemy as sa
 
+from pragmatic_ddd_sqlalchemy.operations import aggregate_index
 from tests.adapters.sqlalchemy.operations.shop import DEAD, RETRY
 from tests.adapters.sqlalchemy.operations.test_outbox_operations import fail, send
 from tests.support.databases import user_with
@@ -42,6 +43,15 @@ def run(cli, shop, monkeypatch):
 def listed(run, options="--status failed"):
     messages = run(f"list --json {options}").json["messages"]
     return [(message["subscriber"], message["message_id"]) for message in messages]
+
+
+def record_group(shop, group):
+    """Record the group for which the senders of the outbox store deliveries."""
+    table = shop.app.store.internals.destination.table
+    values = {"outbox": "outbox_message", "destination": "custom", "consumer_group": group}
+    with shop.engine.begin() as connection:
+        connection.execute(table.delete())
+        connection.execute(table.insert().values(values))
 
 
 def words(text):
@@ -183,6 +193,49 @@ def test_another_service_in_the_same_tables_keeps_its_dead_letters(run, shop, op
     assert {"a1", "z1"} & {row[0] for row in rows(shop.engine, query)} == {"z1"}
 
 
+@pytest.mark.parametrize("own_group", [GROUP, None], ids=["service", "wired by hand"])
+def test_one_command_does_not_change_the_work_of_two_services(run, shop, own_group):
+    record_group(shop, own_group)
+    shop.fail("z1", store=shop.store_of("other"))
+    before = listed(run)
+
+    for command in (
+        "replay --all",
+        "replay z1",
+        "replay --all --group other",
+        "skip --all --group other --reason test",
+        f"skip --all --group other --reason test --app {__name__}:APP",
+    ):
+        result = run(f"{command} --yes")
+        assert (result.code, listed(run)) == (2, before), command
+        assert "does not belong to outbox outbox_message" in result.err
+
+    assert run("replay --all --subscriber ship --group other --yes --json").json["changed"] == 1
+    assert run("replay --all --outbox --yes --json").json["changed"] == 1
+    assert run("replay --all --yes").code == (0 if own_group else 2)
+
+
+def test_the_list_of_an_id_says_in_json_that_it_has_reached_a_limit(run, monkeypatch):
+    assert not run("list --aggregate a --json").json["is_partial"]
+    monkeypatch.setattr(aggregate_index, "NEARBY_IDS", 1)
+
+    assert run("list --aggregate a --json").json["is_partial"]
+
+
+def test_the_pages_of_an_id_do_not_shift_if_its_rows_change(run, shop):
+    shop.store.store(events("c1 c2 c3"))
+    oldest = run("list --aggregate c --limit 1 --json").json
+    newest = run("list --aggregate c --limit 1 --json --newest-first").json
+
+    shop.store.store(events("c4"))
+
+    rest = listed(run, f"--aggregate c --newest-first --after-id {newest['next_after_id']}")
+    assert [message_id for _, message_id in rest] == ["c2", "c1"]
+    rest = listed(run, f"--aggregate c --after-id {oldest['next_after_id']}")
+    assert [message_id for _, message_id in rest] == ["c2", "c3", "c4"]
+    run("list --aggregate c --after-id 2").assert_error(2, "--after-id: expected")
+
+
 @on_every_database
 @pytest.mark.parametrize("selection", ["--all", "o-1 a1 b1"])
 def test_skip_names_the_dead_letters_of_subscribers_and_fails(run, selection):
@@ -210,6 +263,10 @@ def test_dead_letters_counts_those_that_it_does_not_cover(run):
     result.assert_error(2, "the database has 4: run `pragmatic-ddd list --status failed --app ")
 
 
+def test_a_group_without_subscribers_is_named_in_the_list_of_an_id(run):
+    run("list --aggregate a --group typo").assert_error(1, "no durable subscriber in group")
+
+
 def test_conflicting_options_are_named(run):
     run("replay --all --outbox --subscriber ship").assert_error(2, "--outbox excludes")
     run("list --outbox --status done").assert_error(2, "got DONE")
@@ -220,19 +277,15 @@ def test_conflicting_options_are_named(run):
 
 @on_postgresql
 def test_replay_all_does_not_succeed_while_dead_letters_may_be_hidden(run, shop):
-    record = shop.app.store.internals.destination
     grant = "SELECT, UPDATE ON outbox_message, outbox_destination"
 
-    def record_group(group):
-        values = {"destination": "custom", "consumer_group": group}
-        with shop.engine.begin() as connection:
-            connection.execute(record.table.delete())
-            connection.execute(record.table.insert().values(outbox="outbox_message", **values))
-
     with user_with(shop.engine, grant) as url:
-        record_group(GROUP)
+        record_group(shop, GROUP)
         run("replay --all --yes --database", url).assert_error(1, "or pass --outbox")
         assert run("replay --all --outbox --dry-run --json --database", url).json["matched"] == 1
+        for options in ("--status failed", "--aggregate a"):
+            assert run(f"list {options} --json --database", url).json["is_partial"]
+        assert not run("list --outbox --json --database", url).json["is_partial"]
         assert "may not read" in run("replay o-1 --dry-run --database", url).err
-        record_group(None)  # an outbox that is wired by hand has no durable subscribers
+        record_group(shop, None)  # an outbox that is wired by hand has no durable subscribers
         assert run("replay --all --yes --json --database", url).json["changed"] == 1
