@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.durable.config import MAX_BATCH_SIZE
+from pragmatic_ddd.application.outbox.config import BACKDATING_SECONDS
 from pragmatic_ddd.ports.deliveries import MAX_CLAIM_BYTES, ClaimRequest
 from pragmatic_ddd_sqlalchemy.backends.backend import Backend
 from pragmatic_ddd_sqlalchemy.deliveries.fairness import LINE_END, LINE_START
@@ -46,7 +47,8 @@ CASE WHEN {{payload_bytes}} <= {MAX_CLAIM_BYTES // MAX_BATCH_SIZE} THEN payload 
 (SELECT 1 FROM {{table}} AS q WHERE q.queue_key = t.queue_key) AS has_queue,
 {_FIRST_QUEUE} AS first_queue_at,
 (SELECT claim_at {_UNQUEUED} AND claim_at > :until ORDER BY claim_at LIMIT 1) AS next_job_at
-{_UNQUEUED} AND claim_at <= :until AND ({_FIRST_QUEUE} <= {_FIRST_JOB}) IS NOT TRUE
+{_UNQUEUED} AND claim_at <= :until
+AND ({_FIRST_QUEUE} <= :until AND {{first_queue_with_lead}} <= {_FIRST_JOB}) IS NOT TRUE
 ORDER BY claim_at LIMIT :limit {{skip_locked}}"""  # noqa: S608  # built from the constants above
 _ANY_RUNNING = f"""SELECT (SELECT 1 {_QUEUES} AND due_at > :until AND claimed > 0 LIMIT 1),
 (SELECT 1 {_UNQUEUED} AND claim_at > :until AND claim_token IS NOT NULL LIMIT 1)"""
@@ -77,7 +79,7 @@ class ClaimQueries:
 
     def __init__(self, tables: DurableTables) -> None:
         self._tables = tables
-        self._statements: dict[str, TableSql] = {}
+        self._statements: dict[tuple[str, int], TableSql] = {}
 
     def run(
         self, connection: sa.Connection, text: str, group: Group, request: ClaimRequest
@@ -92,8 +94,7 @@ class ClaimQueries:
             **{name: time_parameter(connection, at) for name, at in times.items()},
             **names,
         }
-        listed = text.replace("{names}", ", ".join(f":{name}" for name in names))
-        return self._statement(listed).on(connection).execute(connection, parameters)
+        return self._statement(text, len(names)).on(connection).execute(connection, parameters)
 
     def next_due(self, connection: sa.Connection, group: Group, request: ClaimRequest) -> DueTimes:
         """Return the due times for the event names of a request. A lease's end counts too."""
@@ -119,21 +120,26 @@ class ClaimQueries:
                 found[subscriber] = _due_times(row[2 * index : 2 * index + 2])
         return found
 
-    def _statement(self, text: str) -> TableSql:
+    def _statement(self, text: str, name_count: int = 0) -> TableSql:
         def completed(backend: Backend) -> str:
             syntax = backend.syntax
             unqueued = syntax.indexed(UNQUEUED_INDEX).replace(TABLE, "{deliveries}")
+            # Queues get the lead that the jobs of a small commit have in their claim_at.
+            with_lead = syntax.seconds_before(_FIRST_QUEUE, BACKDATING_SECONDS)
             return (
-                text.replace("{indexed}", syntax.indexed(DUE_INDEX))
+                text.replace("{first_queue_with_lead}", with_lead)
+                .replace("{names}", ", ".join(f":name_{index}" for index in range(name_count)))
+                .replace("{indexed}", syntax.indexed(DUE_INDEX))
                 .replace("{unqueued}", unqueued)
                 .replace("{payload_bytes}", syntax.byte_length("payload"))
                 .replace("{skip_locked}", syntax.skip_locked)
             )
 
-        if text not in self._statements:
+        key = text, name_count
+        if key not in self._statements:
             others = {"{deliveries}": self._tables.deliveries}
-            self._statements[text] = TableSql(self._tables.queues, completed, other_tables=others)
-        return self._statements[text]
+            self._statements[key] = TableSql(self._tables.queues, completed, other_tables=others)
+        return self._statements[key]
 
 
 def _due_times(times: Sequence[Any]) -> DueTimes:

@@ -12,6 +12,7 @@ from typing import NamedTuple, TypedDict
 
 import sqlalchemy as sa
 
+from pragmatic_ddd.application.outbox.config import BACKDATING_SECONDS, LARGE_COMMIT_SIZE
 from pragmatic_ddd.domain.events import default_job_key
 from pragmatic_ddd.domain.identifiers import derived_uuid7_text, uuid7_text
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
@@ -33,10 +34,11 @@ from pragmatic_ddd_sqlalchemy.errors import translated
 from pragmatic_ddd_sqlalchemy.primitives.sql import Values, as_rows, column_names, schema_of
 from pragmatic_ddd_sqlalchemy.rows import row_of, utc
 from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql, time_text
-from pragmatic_ddd_sqlalchemy.statements.table_sql import TableSql
+from pragmatic_ddd_sqlalchemy.statements.table_sql import TableSql, database_time
 
 # An older id may be that of a job whose outbox row is purged, and which a sender would deduplicate.
 _MAX_ID_AGE = dt.timedelta(minutes=10)
+_HEAD_START = dt.timedelta(seconds=BACKDATING_SECONDS)
 _UUID_LENGTH = 36
 _UUID_VERSION_INDEX = 14
 
@@ -103,7 +105,8 @@ class JobInsert:
             headers={},
         )
         subscription = JobSubscription(subscriber=name, event_type=name, is_ordered=1)
-        self._rows.insert(connection, [row_of(message)], [subscription], dt.datetime.now(dt.UTC))
+        now = database_time(connection, self._outbox)
+        self._rows.insert(connection, [row_of(message)], [subscription], now, _HEAD_START)
         self._session_name = connection.exec_driver_sql(f"SELECT {self._session_sql}").scalar_one()
 
     def store(
@@ -142,7 +145,8 @@ class JobInsert:
                 return None
             rows = [row_of(job) for job in jobs]
             check_packet_size(connection, rows)
-            self._rows.insert(connection, rows, subscriptions, now)
+            head_start = _HEAD_START if len(messages) < LARGE_COMMIT_SIZE else dt.timedelta()
+            self._rows.insert(connection, rows, subscriptions, now, head_start)
         return StoredJobs(jobs, {subscription.subscriber for subscription in subscriptions})
 
     def _note_lent_keys(self, messages: Sequence[OutboxMessage]) -> None:
@@ -191,6 +195,7 @@ class _InsertInSteps:
         jobs: Sequence[Values],
         subscriptions: Sequence[JobSubscription],
         now: dt.datetime,
+        head_start: dt.timedelta,
     ) -> None:
         stored_at = time_text(connection, now)
         sent = {
@@ -217,15 +222,15 @@ class _InsertInSteps:
         deliveries = []
         for index, job in enumerate(jobs):
             # Distinct times make claims follow the order of the jobs.
-            due_at = time_text(connection, now - dt.timedelta(microseconds=len(jobs) - index))
+            due_at = now - dt.timedelta(microseconds=len(jobs) - index)
             deliveries += [
                 {
                     **job,
                     **pending,
                     "subscriber": subscription.subscriber,
                     "queue_key": self._queue_key(job, subscription),
-                    "due_at": due_at,
-                    "claim_at": due_at,
+                    "due_at": time_text(connection, due_at),
+                    "claim_at": time_text(connection, due_at - head_start),
                 }
                 for subscription in subscriptions
                 if subscription.event_type == job["event_type"]

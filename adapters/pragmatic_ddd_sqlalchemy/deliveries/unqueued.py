@@ -43,6 +43,7 @@ class UnqueuedRow(DeliveryReference):
     subscriber: str
     event_type: str
     takeovers: int
+    due_at: StoredTime
     claim_token: str | None
     claim_at: StoredTime | None
 
@@ -131,13 +132,13 @@ def _locked(
 
 
 def _queue_of(connection: sa.Connection, row: UnqueuedRow) -> NewQueue:
-    assert row["claim_at"] is not None  # noqa: S101  # the callers select by it
+    lease_end = row["claim_at"] if row["claim_token"] else None
     return NewQueue(
         queue_key=row["queue_key"],
         consumer_group=row["consumer_group"],
         subscriber=row["subscriber"],
         event_type=row["event_type"],
-        due_at=time_text(connection, utc(row["claim_at"])),
+        due_at=time_text(connection, utc(lease_end or row["due_at"])),
         head=0,
         tail=1,
         claimed=int(row["claim_token"] is not None),

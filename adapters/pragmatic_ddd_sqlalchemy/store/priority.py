@@ -23,8 +23,6 @@ from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import Statements
 from pragmatic_ddd_sqlalchemy.primitives.sql import Sql
 from pragmatic_ddd_sqlalchemy.rows import as_json
 
-BACKDATING_SECONDS = 300
-
 _INTERVAL_SECONDS = 1.0
 # This bounds the cost with many dead letters. A retry beyond them waits like a large commit.
 _MAX_BLOCKING_ROWS = 10_000

@@ -7,6 +7,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy import orm
 
+from pragmatic_ddd.application.outbox.config import LARGE_COMMIT_SIZE
 from pragmatic_ddd.errors import OutboxStoreError, WaitTimeoutError
 from pragmatic_ddd.ports import PublishPath
 from pragmatic_ddd_app import Retry, Router, enqueue
@@ -107,6 +108,36 @@ def test_a_worker_runs_the_stored_jobs_in_order(web, new_engine, database):
     assert notes(database) == labels
     assert rows(database, _UNQUEUED) == []
     assert rows(database, _QUEUES) == []
+
+
+@on_every_database
+@pytest.mark.parametrize("key", [{}, {"aggregate_id": "key"}])
+def test_a_small_commit_passes_a_large_one(web, new_engine, database, key):
+    web.subscribers.named("writer").pause()
+    commit(web, *(Write(label="bulk") for _ in range(LARGE_COMMIT_SIZE)))
+    commit(web, Write(label="small", **key))
+
+    with an_app(new_engine(), routers=[writing_router()]) as worker:
+        eventually(lambda: len(states(database)) > LARGE_COMMIT_SIZE)
+        worker.subscribers.named("writer").resume()
+        assert worker.wait_until_idle(PATIENCE)
+
+    assert notes(database) == ["small"] + ["bulk"] * LARGE_COMMIT_SIZE
+
+
+@on_every_database
+def test_a_retry_that_is_not_due_holds_up_no_large_commit(new_engine, database):
+    def fail_once(job):
+        if job.label == "bad":
+            raise ValueError("down")
+
+    retry = Retry(attempts=2, first_delay=dt.timedelta(minutes=4))
+    with an_app(new_engine(), routers=[router_with(fail_once, retry=retry)]) as app:
+        commit(app, Write(label="bad"))
+        eventually(lambda: states(database) == [("RETRYING", 1)])
+        commit(app, *(Write(label="bulk") for _ in range(LARGE_COMMIT_SIZE)))
+
+        eventually(lambda: len(states(database, "status = 'DONE'")) == LARGE_COMMIT_SIZE)
 
 
 @on_every_database

@@ -40,6 +40,10 @@ class ISyntax(Protocol):
         """Return the condition that a column is in the list that a parameter holds."""
         return column.in_(sa.bindparam(parameter))
 
+    def seconds_before(self, time: str, seconds: int) -> str:
+        """Return the expression for an earlier time."""
+        return f"{time} - INTERVAL '{seconds}' SECOND"
+
     @abstractmethod
     def indexed(self, index: str) -> str:
         """Return the table with its alias, read by an index, or by the primary key if empty."""

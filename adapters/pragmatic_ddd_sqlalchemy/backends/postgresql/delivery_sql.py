@@ -9,6 +9,7 @@ see ``single_statements``. Two things differ from a transaction:
   input, and ``= ANY (ARRAY[key])`` rules out hash and merge joins.
 """
 
+from pragmatic_ddd.application.outbox.config import BACKDATING_SECONDS
 from pragmatic_ddd.domain.events import default_job_key
 from pragmatic_ddd_sqlalchemy.backends.interfaces.deliveries import DONE
 from pragmatic_ddd_sqlalchemy.durable.late_events import IS_LATER_VERSION
@@ -64,6 +65,8 @@ FRAGMENTS = {
     "key_prefix": f"'{default_job_key('')}'",
     "queue_key_length": str(QUEUE_KEY_LENGTH),
     "nul": "decode('00', 'hex')",
+    # Queues get the lead that the jobs of a small commit have in their claim_at.
+    "is_queue_first": f"request.earliest - interval '{BACKDATING_SECONDS} s' <= request.first_job",
     "lease_end": "{now} + make_interval(secs => CAST(:lease AS float))",
     "set_done": DONE,
     "has_later_version": HAS_LATER_VERSION,
@@ -160,7 +163,7 @@ CLAIM = """
             ORDER BY q.due_at LIMIT request.max_deliveries FOR UPDATE SKIP LOCKED
         ) AS due LIMIT {max_queues}
     ) AS b
-    WHERE request.earliest <= LEAST({now}, request.first_job)
+    WHERE request.earliest <= {now} AND ({is_queue_first}) IS NOT FALSE
         AND NOT request.is_paused AND NOT request.is_probing AND {few_queues}
 ), shares AS MATERIALIZED (
     SELECT wanted.*, row_number() OVER in_order AS place,
@@ -223,7 +226,8 @@ CLAIM_JOBS = """
             ORDER BY q.claim_at LIMIT request.max_deliveries FOR UPDATE SKIP LOCKED
         ) AS due LIMIT {max_queues}
     ) AS b
-    WHERE request.first_job <= {now} AND (request.earliest <= request.first_job) IS NOT TRUE
+    WHERE request.first_job <= {now}
+        AND (request.earliest <= {now} AND {is_queue_first}) IS NOT TRUE
         AND NOT request.is_paused AND NOT request.is_probing AND NULLIF(job_id, job_id) IS NULL
 ), ranked AS MATERIALIZED (
     SELECT owner, needs_queues, job_id, row_number() OVER in_order AS place,

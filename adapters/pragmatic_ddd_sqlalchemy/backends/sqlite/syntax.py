@@ -25,6 +25,10 @@ class SqliteSyntax(ISyntax):
     def byte_length(self, text: str) -> str:
         return f"length(CAST({text} AS BLOB))"
 
+    def seconds_before(self, time: str, seconds: int) -> str:
+        # The function would round the fraction of a second.
+        return f"datetime(substr({time}, 1, 19), '-{seconds} seconds') || substr({time}, 20)"
+
     def indexed(self, index: str) -> str:
         return f"{{table}} AS t INDEXED BY {index}" if index else "{table} AS t"
 
