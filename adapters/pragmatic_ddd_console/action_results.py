@@ -1,12 +1,12 @@
 """What to tell the operator after a replay, skip, redrive or discard."""
 
 import datetime as dt
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 import attrs
 
 from pragmatic_ddd_app.display import counted
-from pragmatic_ddd_sqlalchemy.operations import JobView, Outcome
+from pragmatic_ddd_sqlalchemy.operations import JobView, Outcome, SubscriberOutcome
 
 # By action: what it has done, and what an earlier request has done.
 PARTICIPLES = {
@@ -42,7 +42,7 @@ class ActionResult:
     changed: int
     already: int
 
-    def notice(self, outcome: Outcome | None) -> Notice:
+    def notice(self, outcome: Outcome | Literal["ignored"] | None) -> Notice:
         """Describe it. A replay is a success only once ``outcome``, that of its one message, is."""
         done, done_before = PARTICIPLES[self.action]
         sentences = []
@@ -61,6 +61,9 @@ class ActionResult:
             if outcome is Outcome.FAILED:
                 sentences.append("It has failed again.")
                 style = "failure"
+            elif outcome == "ignored":
+                sentences.append("Its saga has ignored it.")
+                style = ""
             elif outcome is None:
                 sentences.append("Any that fail again return to this list.")
             if style == "success" and outcome not in (Outcome.DONE, Outcome.PUBLISHED):
@@ -68,14 +71,24 @@ class ActionResult:
         return Notice(" ".join(sentences), style)
 
 
+def ignored_by(job: JobView | None, group: str, subscriber: str) -> str | None:
+    """Return why this subscriber, a saga, has ignored the event, or ``None`` if it has not."""
+    state = job and _state_of(job, group, subscriber)
+    return state.reason if state and state.outcome is Outcome.DONE else None
+
+
 def outcome_of_replay(
     job: JobView, group: str, subscriber: str, replayed_at: dt.datetime | None
-) -> Outcome:
+) -> Outcome | Literal["ignored"]:
     """Return the outcome for a subscriber, or the job's own. A failed retry counts as failed."""
-    for state in job.subscribers:
-        if (state.group, state.subscriber) == (group, subscriber):
-            # A replay makes it due at once, so only a later failure can have postponed it.
-            is_postponed = state.at and replayed_at and state.at > replayed_at
-            has_failed = state.outcome is Outcome.RETRYING and is_postponed
-            return Outcome.FAILED if has_failed else state.outcome
-    return job.outcome
+    if ignored_by(job, group, subscriber):
+        return "ignored"
+    state = _state_of(job, group, subscriber) or job
+    # A replay makes it due at once, so only a later failure can have postponed it.
+    is_postponed = state.at and replayed_at and state.at > replayed_at
+    return Outcome.FAILED if state.outcome is Outcome.RETRYING and is_postponed else state.outcome
+
+
+def _state_of(job: JobView, group: str, subscriber: str) -> SubscriberOutcome | None:
+    owner = group, subscriber
+    return next((own for own in job.subscribers if (own.group, own.subscriber) == owner), None)

@@ -59,7 +59,7 @@ class Change(NamedTuple):
     Attributes:
         changed: The number of messages that it has changed.
         already: The number that were in the requested state before.
-        at: The database's time after it, for a subscriber's replay.
+        at: The database's time after it, for a replay.
     """
 
     changed: int
@@ -95,11 +95,13 @@ class OutboxSide:
         """Run an action."""
         if action == "skip":
             changed = self.operations.skip(ids, by=actor, reason=reason)
+            at = None
         else:
             changed = self.operations.replay(ids)
+            at = self.operations.database_time()
         store = self.operations.store
         counts = count_by_status(store, store.table, ids)
-        return Change(changed, _already(action, counts, changed))
+        return Change(changed, _already(action, counts, changed), at)
 
 
 @attrs.frozen

@@ -22,6 +22,7 @@ from pragmatic_ddd_console.action_results import (
     PARTICIPLES,
     ActionResult,
     Notice,
+    ignored_by,
     outcome_of_replay,
 )
 from pragmatic_ddd_console.menu import Menu
@@ -48,6 +49,7 @@ def _templates() -> jinja2.Environment:
         lstrip_blocks=True,
     )
     environment.filters.update(text.FILTERS)
+    environment.filters["ignored_by"] = ignored_by
     environment.tests["generated_key"] = is_default_job_key
     environment.globals["zip"] = zip
     return environment

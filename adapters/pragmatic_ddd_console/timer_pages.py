@@ -58,7 +58,10 @@ class TimerPages:
     def _timer(self, visit: Visit) -> Response:
         if self._is_cancelled(visit.query("id")):
             return visit.redirect("/message", id=visit.query("id"))
-        return visit.render("timer", detail=self._find(visit), now=self.now())
+        detail = self._find(visit)
+        if detail.entry.fire_at is None and visit.jobs([detail.entry.id]):
+            return visit.redirect("/message", id=detail.entry.id)  # it has the saga's result
+        return visit.render("timer", detail=detail, now=self.now())
 
     def _confirm(self, visit: Visit) -> Response:
         visit.check_writable()

@@ -8,12 +8,15 @@ from playwright.sync_api import expect
 
 from pragmatic_ddd.ports.deliveries import Registration
 from tests.adapters.console.browser import served
+from tests.adapters.console.test_stories import fail_timeout, start_trip, trips
 from tests.adapters.console.test_stuck_work import LETTERS, SHIP, fail_again
 from tests.adapters.sqlalchemy.operations.shop import DEAD, RETRY
 from tests.support.chromium import chromium
 from tests.support.console_visitor import dead_letter
 from tests.support.durable.service import states
 from tests.support.durable.store_steps import claim
+
+__all__ = ["trips"]
 
 pytestmark = pytest.mark.service("chromium")
 
@@ -44,6 +47,11 @@ def page(browser, shop):
 
 def shows(element, text):
     expect(element).to_contain_text(text, timeout=TIMEOUT_MS)
+
+
+def overflows(page):
+    count = "all => all.filter(it => it.scrollWidth > it.clientWidth).length"
+    return page.locator("html, .scroll, .card").evaluate_all(count)
 
 
 @contextlib.contextmanager
@@ -135,7 +143,7 @@ def test_a_skip_needs_more_than_spaces_and_survives_a_double_click(page, shop):
     assert states(shop.engine) == [("SKIPPED", 1)]
 
 
-@pytest.mark.parametrize("width", [1024, 375])
+@pytest.mark.parametrize("width", [1201, 1024, 375])  # 1,201 is the least with a sidebar
 def test_no_page_scrolls_sideways(page, shop, width):
     name = "accounting.reconcile_the_invoices_of_customers_with_their_monthly_statements"
     shop.store.register([Registration(subscriber=name, event_type="step")])
@@ -149,8 +157,39 @@ def test_no_page_scrolls_sideways(page, shop, width):
 
     for path in ("/", "/subscribers", "/failed", "/blocked", SHIP, LETTERS, "/dead-letters/outbox"):
         page.goto(path)
-        overflows = "all => all.filter(it => it.scrollWidth > it.clientWidth).length"
-        assert page.locator("html, .scroll, .card").evaluate_all(overflows) == 0, path
+        assert overflows(page) == 0, path
+
+
+def test_the_story_of_an_id_does_not_scroll_sideways(browser, trips):
+    key = "the-key"
+    timer_id = start_trip(trips, key)
+    fail_timeout(trips, timer_id)
+    # Long names and ids without a space, which would need a model of their own.
+    lengthen = """() => {
+        const texts = document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT);
+        while (texts.nextNode()) {
+            const text = texts.currentNode;
+            text.data = text.data.replace(/durable[.]|the-key/g, "reconcile_invoices_".repeat(4));
+        }
+    }"""
+    paths = (
+        f"/messages?q={key}",
+        f"/history?aggregate_id={key}",
+        f"/saga?type=durable.trip&key={key}",
+        f"/message?id={timer_id}",
+        f"/chain?id={timer_id}",
+        "/sagas",
+        "/timers",
+    )
+
+    with served(trips) as address, browser.new_context(base_url=address) as context:
+        page = context.new_page()
+        for path in paths:
+            assert page.goto(path).ok
+            page.evaluate(lengthen)
+            for width in (1201, 1024, 375):
+                page.set_viewport_size({"width": width, "height": 700})
+                assert overflows(page) == 0, (path, width)
 
 
 def test_a_phone_has_a_closed_menu_and_labelled_times(page, shop):

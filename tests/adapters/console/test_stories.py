@@ -14,8 +14,8 @@ from tests.adapters.console.test_outcomes import rows_of
 from tests.adapters.console.test_timer_and_saga_pages import remind
 from tests.adapters.sqlalchemy.operations.conftest import cli
 from tests.adapters.sqlalchemy.operations.jobs.receipts import SendReceipt
-from tests.support.console_visitor import dead_letter, text_of, visitor_of
-from tests.support.durable.service import HOUR, TABLES, Base, change, on_every_database, rows
+from tests.support.console_visitor import dead_letter, notice_of, text_of, visitor_of
+from tests.support.durable.service import GROUP, HOUR, TABLES, Base, change, on_every_database, rows
 from tests.support.durable.store_steps import claim, events, finish
 from tests.support.durable.workflow import Begun, Moved, Trip, a_saga_app, idle, logs, send
 from tests.support.waiting import eventually
@@ -25,6 +25,8 @@ __all__ = ["cli"]
 pytestmark = pytest.mark.filterwarnings("ignore:'click[.]:DeprecationWarning")
 
 TIMEOUT = "durable.timed-out"
+SAGA = "/saga?type=durable.trip&key=o-1"
+TRIP = f"subscriber=durable.trip&consumer_group={GROUP}"
 CANCELLATIONS = cancellation_table(Base.metadata)
 
 
@@ -193,7 +195,7 @@ def test_a_cancelled_timer_is_found_with_its_reason_and_a_double_click_says_so(t
         "/messages?q=o-1",
         "/history?aggregate_id=o-1",
         "/history?aggregate_id=o-1&aggregate_type=durable.trip",
-        "/saga?type=durable.trip&key=o-1",
+        SAGA,
     ):
         text = text_of(visitor.get(path))
         assert TIMEOUT in text, path
@@ -283,6 +285,73 @@ def test_an_ignored_timeout_is_not_shown_as_handled(trips, by_operator):
     assert (leading_outcome(delivery), "Handled" in delivery.text) == ("Ignored", False)
     for shown in (page, delivery, visitor.get("/history?aggregate_id=o-1")):
         assert "ignored, because its timer had been cancelled or replaced" in text_of(shown)
+
+
+def test_a_timeout_that_has_failed_says_so_wherever_its_timer_is_shown(trips):
+    timer_id = start_trip(trips)
+    fail_timeout(trips, timer_id)
+    visitor = visitor_of(trips)
+    confirmation = f"/timer/confirm?action=cancel&id={timer_id}"
+
+    for path in ("/timers", "/history?aggregate_id=o-1", SAGA, confirmation):
+        page = visitor.get(path)
+        assert re.search(r"Due \(UTC\) Error .* Failed .*as instructed", text_of(page)), path
+        assert "Passed to its saga" not in page.text, path
+    from_list = visitor.click(visitor.get("/timers"), TIMEOUT)
+    for page in (from_list, visitor.get(f"/timer?id={timer_id}")):
+        assert (leading_outcome(page), ">Replay<" in page.text) == ("Failed", True)
+    assert "Its dead letter remains" in visitor.get(confirmation).text
+
+
+def test_skipping_a_timeout_warns_that_its_saga_may_wait_forever(trips):
+    fail_timeout(trips, start_trip(trips))
+    with trips:
+        send(trips, Moved, "fail", "o-1")
+        idle(trips)
+    visitor = visitor_of(trips)
+
+    listing = f"/dead-letters/subscriber?{TRIP}"
+    warned = [
+        "may wait forever"
+        in visitor.click(visitor.get(f"{listing}&event_type={name}"), "Skip 1").text
+        for name in (TIMEOUT, "durable.moved")
+    ]
+
+    assert warned == [True, False]
+
+
+@pytest.mark.parametrize("page", ["/message?", f"/subscriber/message?{TRIP}&"])
+def test_the_replay_of_a_timeout_that_its_saga_ignores_is_not_a_success(trips, page):
+    timer_id = start_trip(trips)
+    fail_timeout(trips, timer_id)
+    trips.timers.cancel([timer_id], by="ann", reason="paid")
+    visitor = visitor_of(trips)
+    waiting = visitor.submit(visitor.click(visitor.get(f"{page}id={timer_id}"), "Replay"))
+    with trips:
+        idle(trips)
+
+    result = visitor.get(waiting.url)
+
+    assert notice_of(result) == ("", "Replayed 1 event. Its saga has ignored it.")
+    assert 'class="badge done"' not in result.text
+
+
+def test_an_event_that_a_completed_saga_has_ignored_is_not_done_on_any_page(trips):
+    start_trip(trips)
+    with trips:
+        send(trips, Moved, "end", "o-1")
+        idle(trips)
+        late = send(trips, Moved, "paid", "o-1", source="late")
+        idle(trips)
+    visitor = visitor_of(trips)
+
+    for path in (
+        f"/subscriber?{TRIP}&status=done&aggregate_id=late",
+        f"/subscriber/message?{TRIP}&id={late.event_id}",
+        f"/chain?id={late.event_id}",
+    ):
+        badges = set(re.findall(r'class="badge (done|ignored)"', visitor.get(path).text))
+        assert badges == {"ignored"}, path
 
 
 def test_a_skipped_event_is_called_skipped_on_every_page(shop):

@@ -86,6 +86,30 @@ def test_a_replay_that_fails_again_says_so(shop, start, result):
     assert notice_of(visitor.get(waiting.url)) == ("success", "Replayed 1 event.")
 
 
+def test_a_replay_in_the_outbox_that_is_retried_says_that_it_has_failed_again(shop):
+    store = shop.app.store
+    dead_letter(store, "m1")
+    visitor = visitor_of(shop.app)
+
+    waiting = visitor.submit(visitor.click(visitor.get("/message?id=m1"), "Replay"))
+    later = dt.datetime.now(dt.UTC) + dt.timedelta(hours=1)
+    change(shop.engine, store.table, due_at=later, last_error="refused")
+
+    assert notice_of(waiting) == ("progress", "Replayed 1 dead letter.")
+    assert notice_of(visitor.get(waiting.url))[1].endswith("It has failed again.")
+
+
+def test_a_replay_is_followed_although_its_aggregate_has_another_dead_letter(shop):
+    shop.fail("a1 a2")
+    change(shop.engine, TABLES.deliveries, status="FAILED")  # as with ordered=False
+    visitor = visitor_of(shop.app)
+
+    page = visitor.get(f"/subscriber/message?{SCOPE}&id=a1")
+    waiting = visitor.submit(visitor.click(page, "Replay"))
+
+    assert "live.js" in waiting.text
+
+
 @on_every_database
 @pytest.mark.parametrize(
     ("path", "action", "first", "second"),
