@@ -60,13 +60,15 @@ class JobStorage:
             self._jobs.storage = None
 
     def store(
-        self, connection: sa.Connection, messages: Sequence[OutboxMessage]
+        self, connection: sa.Connection, messages: Sequence[OutboxMessage], *, began_earlier: bool
     ) -> CommittedJobs | None:
         """See ``IJobSubscribers.store``."""
         # A forked child wakes no worker, and a trace shows each message's send.
         if self._process_id != os.getpid() or self._wiring.is_tracing():
             return None
-        stored = self._insert.store(connection, messages, self._declared)
+        stored = self._insert.store(
+            connection, messages, self._declared, began_earlier=began_earlier
+        )
         if stored is None:
             return None
         return CommittedJobs(stored.messages, functools.partial(self._announce, stored))

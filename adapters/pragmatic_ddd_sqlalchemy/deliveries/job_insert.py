@@ -43,7 +43,8 @@ _UUID_LENGTH = 36
 _UUID_VERSION_INDEX = 14
 
 _SUBSCRIPTIONS = """SELECT subscriber, event_type, is_ordered, is_job, delay_ms, {now} AS clock,
-{session} AS session_name FROM {table} WHERE consumer_group = :group AND event_type IN ({names})"""
+{session} AS session_name FROM {table} WHERE consumer_group = :group AND event_type IN ({names})
+AND {reads_current_rows}"""
 _SENT_COLUMNS = "status attempts failures due_at created_at sent_at receipt"
 
 
@@ -87,6 +88,7 @@ class JobInsert:
         self._queries: dict[int, TableSql] = {}
         backend = backend_of(engine.dialect)
         self._session_sql = backend.deliveries.session_name
+        self._reads_current_rows = backend.deliveries.reads_current_rows
         shortcut = backend.shortcuts.insert_jobs or _InsertInSteps
         self._rows: IJobInsert = shortcut(outbox, tables, group)
 
@@ -114,6 +116,8 @@ class JobInsert:
         connection: sa.Connection,
         messages: Sequence[OutboxMessage],
         declared: Mapping[str, Collection[str]],
+        *,
+        began_earlier: bool = False,
     ) -> StoredJobs | None:
         """Store the messages that need no sender, if there are any.
 
@@ -121,6 +125,7 @@ class JobInsert:
             connection: The transaction that would otherwise insert them into the outbox.
             messages: All messages of that transaction.
             declared: For each name of a local job, the subscribers that this process knows.
+            began_earlier: Whether the transaction began before its ``commit()`` was called.
 
         Raises:
             OutboxStoreError: The database has failed or refused a job. Roll back.
@@ -132,7 +137,8 @@ class JobInsert:
         with translated(connection, self._outbox):
             check_not_rolled_back(connection)
             check_character_set(connection)
-            found = self._read_subscriptions(connection, {job.event_type for job in jobs})
+            event_types = {job.event_type for job in jobs}
+            found = self._read_subscriptions(connection, event_types, began_earlier=began_earlier)
             # Another role may lack the grants, and another default schema the tables.
             if not found or found[0]["session_name"] != self._session_name:
                 return None
@@ -164,19 +170,27 @@ class JobInsert:
         return has_own_schema and connection.engine.pool is self._engine.pool
 
     def _read_subscriptions(
-        self, connection: sa.Connection, event_types: Collection[str]
+        self, connection: sa.Connection, event_types: Collection[str], *, began_earlier: bool
     ) -> list[_Subscription]:
-        """Read them in every commit, because a worker may just have added a subscriber."""
+        """Read them in every commit, because a worker may just have added a subscriber.
+
+        It finds none if the snapshot could lack such a subscriber, or if the read would lock them.
+        """
         table = self._tables.subscriptions
         names = {f"name_{index}": name for index, name in enumerate(event_types)}
         if len(names) not in self._queries:
             listed = ", ".join(f":{name}" for name in names)
-            fragments = {"session": self._session_sql, "names": listed}
+            fragments = {
+                "session": self._session_sql,
+                "names": listed,
+                "reads_current_rows": self._reads_current_rows,
+            }
             self._queries[len(names)] = TableSql(table, _SUBSCRIPTIONS, fragments)
         # SQLite cannot wait for the write lock once it has read.
         transactions_of(connection.dialect).take_write_lock(connection, table)
         query = self._queries[len(names)].on(connection)
-        return as_rows(_Subscription, query.execute(connection, {"group": self._group, **names}))
+        parameters = {"group": self._group, "began_earlier": began_earlier, **names}
+        return as_rows(_Subscription, query.execute(connection, parameters))
 
 
 class _InsertInSteps:

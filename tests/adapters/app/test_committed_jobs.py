@@ -144,7 +144,7 @@ def test_a_retry_that_is_not_due_holds_up_no_large_commit(new_engine, database):
 def test_a_rollback_after_the_insert_leaves_no_delivery(web, database):
     with web.session() as session:
         enqueue(session, Write(label="lost"))
-        sa.event.listen(session.connection(), "commit", refuse_commit)
+        sa.event.listen(web.engine, "commit", refuse_commit, once=True)
         with pytest.raises(RuntimeError, match="refused"):
             session.commit()
 
@@ -160,6 +160,49 @@ def test_a_subscriber_that_only_a_newer_worker_declares_gets_the_job(web, new_en
         commit(web, Write(label="after"))
 
     assert rows(database, _UNQUEUED) == [("audit",), ("writer",), ("writer",)]
+
+
+@on_servers
+@pytest.mark.parametrize(
+    ("level", "status"), [("READ COMMITTED", "SENT"), ("REPEATABLE READ", "PENDING")]
+)
+def test_a_subscriber_that_is_newer_than_the_transaction_gets_the_job(
+    new_engine, database, level, status
+):
+    routers = [writing_router(), router_with(lambda _: None, "audit")]
+    engine = new_engine(isolation_level=level)
+    with an_app(engine, routers=[writing_router()], roles=[]), orm.Session(engine) as session:
+        assert session.scalars(sa.select(Note)).all() == []
+        with an_app(new_engine(), routers=routers):
+            pass
+        enqueue(session, Write(label="after"))
+        session.commit()
+    stored = rows(database, _OUTBOX)
+
+    with an_app(new_engine(), routers=routers) as worker:
+        assert worker.wait_until_idle(PATIENCE)
+
+    assert states(database) == [("DONE", 0), ("DONE", 0)]
+    assert stored == [(status,)]
+
+
+@on_servers
+def test_a_serializable_commit_does_not_lock_the_subscriptions(new_engine, database):
+    def lock_subscriptions(_connection):
+        locked.extend(
+            rows(database, "SELECT subscriber FROM durable_subscription FOR UPDATE NOWAIT")
+        )
+
+    locked = []
+    engine = new_engine(isolation_level="SERIALIZABLE")
+    with an_app(engine, routers=[writing_router()], roles=[]) as app:
+        commit(app, Write(label="verifies the subscriptions"))
+        with app.session() as session:
+            enqueue(session, Write(label="trusts them"))
+            sa.event.listen(session.connection(), "commit", lock_subscriptions)
+            session.commit()
+
+    assert locked == [("writer",)]
 
 
 def test_a_subscriber_with_a_delay_gets_its_job_from_the_sender(new_engine, database):

@@ -35,7 +35,7 @@ _UNFINISHED = (
 @pytest.fixture
 def claimed_on_insert(monkeypatch):
     """Collect whether each committed row was claimed on insert, if all jobs pass the sender."""
-    monkeypatch.setattr(JobStorage, "store", lambda *_: None)
+    monkeypatch.setattr(JobStorage, "store", lambda *_, **__: None)
     announce = EagerOutboxPublisher.announce
     claimed = []
 

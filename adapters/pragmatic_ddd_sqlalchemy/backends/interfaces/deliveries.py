@@ -49,11 +49,15 @@ class IDeliverySql(Protocol):
         has_later_version: Whether the new delivery ``b`` is late; see ``durable.late_events``.
         lock_last_turn: Inserts or locks the row of a rate limit.
         session_name: An expression whose text names the session's role and its default schema.
+        reads_current_rows: A condition that holds if a plain read takes no lock, and sees what was
+            committed before ``commit()`` was called. ``:began_earlier`` is true if the transaction
+            had begun by then.
     """
 
     has_later_version: str
     lock_last_turn: str
     session_name: str
+    reads_current_rows: str
 
     @abstractmethod
     def complete_batch(self, deliveries: sa.Table) -> str:

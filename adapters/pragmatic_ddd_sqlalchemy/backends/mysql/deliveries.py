@@ -30,12 +30,17 @@ FROM {keys} STRAIGHT_JOIN {table} AS t FORCE INDEX (PRIMARY) ON t.queue_key = b.
 FOR UPDATE /*!80001 OF t */
 """
 
+# At SERIALIZABLE, every read locks. The server reads no row if a constant condition is false.
+_READS_CURRENT_ROWS = """CASE /*!80003 @@transaction_isolation */ /*M! @@tx_isolation */
+WHEN 'READ-COMMITTED' THEN TRUE WHEN 'REPEATABLE-READ' THEN NOT :began_earlier ELSE FALSE END"""
+
 
 class MySqlDeliverySql(IDeliverySql):
     """The delivery statements for MySQL and MariaDB."""
 
     has_later_version = HAS_LATER_VERSION.replace("{index}", f"FORCE INDEX ({QUEUE_INDEX})")
     session_name = "CONCAT_WS('/', CURRENT_USER(), CURRENT_ROLE(), DATABASE())"
+    reads_current_rows = _READS_CURRENT_ROWS
     lock_last_turn = INSERT_TURN + "ON DUPLICATE KEY UPDATE last_turn_at = last_turn_at"
 
     def complete_batch(self, deliveries: sa.Table) -> str:

@@ -34,6 +34,9 @@ class PostgreSqlDeliverySql(IDeliverySql):
 
     has_later_version = HAS_LATER_VERSION
     session_name = "concat(current_user, '/', current_schema())"
+    reads_current_rows = (
+        "(NOT :began_earlier OR current_setting('transaction_isolation') LIKE 'read %')"
+    )
     lock_last_turn = (
         INSERT_TURN
         + "ON CONFLICT (consumer_group, subscriber) DO UPDATE SET subscriber = excluded.subscriber"

@@ -23,6 +23,7 @@ class SqliteDeliverySql(IDeliverySql):
 
     has_later_version = HAS_LATER_VERSION.replace("{index}", f"INDEXED BY {QUEUE_INDEX}")
     session_name = "'main'"
+    reads_current_rows = "TRUE"  # a transaction with an old snapshot cannot write
     lock_last_turn = INSERT_TURN + "ON CONFLICT DO NOTHING"
 
     def complete_batch(self, deliveries: sa.Table) -> str:
