@@ -138,7 +138,7 @@ def erase(
     an unconfirmed event from the database's log.
 
     The database user needs SELECT and UPDATE on the outbox, the archive and the `durable_…` tables,
-    and DELETE on `durable_timer`, `durable_cancellation` and `durable_queue`.
+    DELETE on `durable_timer`, `durable_cancellation` and `durable_queue`, and INSERT on the last.
     """
     with opened(app, database, table) as target, _checking_arguments():
         if target.app is not None:  # MySQL hides a table without a grant, which would be left out

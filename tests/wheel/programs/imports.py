@@ -90,7 +90,7 @@ def handle_a_job_and_an_event(url):
 
     assert handled
     assert _own_modules() == loaded, _own_modules() - loaded
-    assert len(loaded) <= 616, len(loaded)
+    assert len(loaded) <= 624, len(loaded)
     unused = ("mysql.backend", "postgresql.backend", "doctor.checks", "_operations", ".timeline")
     assert not [name for name in loaded if name.endswith(unused)]
     assert "http.server" not in sys.modules

@@ -6,7 +6,7 @@ import threading
 import pytest
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.outbox.config import LARGE_COMMIT_SIZE
+from pragmatic_ddd.application.outbox.config import BACKDATING_SECONDS, LARGE_COMMIT_SIZE
 from pragmatic_ddd.application.outbox.relay import copying
 from pragmatic_ddd.ports.outbox_message import Delivered, FailedTry
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
@@ -26,7 +26,7 @@ from tests.support.durable.service import (
 from tests.support.waiting import eventually
 
 LEASE = dt.timedelta(minutes=1)
-BACKDATING = dt.timedelta(seconds=priority.BACKDATING_SECONDS)
+BACKDATING = dt.timedelta(seconds=BACKDATING_SECONDS)
 _UNSENT = "SELECT id FROM outbox_message WHERE status <> 'SENT'"
 _UNCLAIMED = "SELECT id FROM outbox_message WHERE claim_token IS NULL"
 
