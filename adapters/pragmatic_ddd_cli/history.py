@@ -10,7 +10,7 @@ import typer
 
 from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.errors import InfrastructureError
-from pragmatic_ddd_cli import known_names, options, views
+from pragmatic_ddd_cli import known_names, options, timer_views
 from pragmatic_ddd_cli.scope import scope_of
 from pragmatic_ddd_cli.targets import Target, opened
 from pragmatic_ddd_cli.terminal import (
@@ -26,6 +26,7 @@ from pragmatic_ddd_cli.terminal import (
 )
 from pragmatic_ddd_sqlalchemy.operations import ErasureReport, HistoryOperations, TimelineEvent
 from pragmatic_ddd_sqlalchemy.operations.history.id_search import PARTIAL_SEARCH
+from pragmatic_ddd_sqlalchemy.operations.history.timeline import is_timeout
 
 cli = typer.Typer(help="Show the events of an id, or erase an aggregate's.", rich_markup_mode=None)
 
@@ -61,8 +62,9 @@ def show(
     aggregate, run the command once for each name. For received messages without an aggregate type,
     pass an empty string.
 
-    It includes the archive, and exits with 1 if it finds nothing. An event is shown as `RECEIVED`
-    if it has deliveries, but no row in the outbox or the archive. A saga's timeout is `FIRED`.
+    It includes the archive, and exits with 1 if it finds nothing. An event is shown as `DELIVERED`
+    if it has deliveries, but no row in the outbox or the archive: it came from another service, or
+    its row was purged. A saga's timeout is `FIRED`.
 
     --json adds the payloads. Its result has `events`, `timers`, `cancelled_timers`, `sagas`,
     `total`, `next_offset` and `is_partial`. The last is true if the search has reached a limit, or
@@ -80,6 +82,8 @@ def show(
             timeline = attrs.evolve(timeline, is_partial=True)
         if timeline.is_empty:
             raise _not_found(target, aggregate_type, aggregate_id)
+        timers = timeline.timers + timeline.cancelled_timers
+        outcomes = {} if as_json else timer_views.outcomes_of(timers, target.jobs(group))
     if as_json:
         print_json(attrs.asdict(timeline))
         return
@@ -88,9 +92,9 @@ def show(
         ["TIME", "EVENT / SUBSCRIBER", "STATUS", "VERSION", "MESSAGE ID", "NOTE"],
         [row for event in timeline.events for row in _rows_of(event, has_groups=len(groups) > 1)],
     )
-    if timers := timeline.timers + timeline.cancelled_timers:
+    if timers:
         print_line()
-        views.print_timers(timers)
+        timer_views.print_timers(timers, outcomes)
     if timeline.sagas:
         print_line()
         print_table(["SAGA", "KEY", "STATUS"], [attrs.astuple(saga) for saga in timeline.sagas])
@@ -189,8 +193,7 @@ def _counted(rows: int) -> str:
 
 
 def _rows_of(event: TimelineEvent, *, has_groups: bool) -> Iterator[list[object]]:
-    is_timeout = any(delivery.subscriber == event.aggregate_type for delivery in event.deliveries)
-    status = str(event.status or ("FIRED" if is_timeout else "RECEIVED"))
+    status = str(event.status or ("FIRED" if is_timeout(event) else "DELIVERED"))
     if event.is_erased:
         status = "ERASED"
     elif event.is_unconfirmed:

@@ -8,7 +8,7 @@ import attrs
 from pragmatic_ddd.ports import OutboxEntry
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd_cli.terminal import print_fields, print_line, print_table
-from pragmatic_ddd_cli.views import shortened
+from pragmatic_ddd_cli.views import aggregate_name, shortened
 from pragmatic_ddd_sqlalchemy.operations import (
     DeliveryDetail,
     DeliveryEntry,
@@ -88,7 +88,7 @@ def print_jobs(
             view.message_id,
             _outcome_of(view),
             view.event_type,
-            view.key if view.is_job else f"{view.aggregate_type} {view.aggregate_id}",
+            view.key if view.is_job else aggregate_name(view.aggregate_type, view.aggregate_id),
             view.summary or None,
             view.created_at,
             *(values[index] for values in added.values()),

@@ -105,6 +105,7 @@ def replay(
             selection = select_by_filter(
                 scope, where, include_skipped=out_of_order, include_retrying=retrying
             )
+            _mention_retries(selection, scope, where, "to make retries due now, add --retrying")
         if subscriber is None:
             groups = [owner.group for owner in selection.subscribers] if group is None else [group]
             check_one_service(target, groups)
@@ -191,7 +192,7 @@ def skip(
     Skip a pending or running event
 
     `skip --subscriber NAME MESSAGE_ID` takes any unfinished event. Filters and --all take only dead
-    letters, and count the waiting jobs that they leave for `cancel`. In Python, `skip(ids, ...,
+    letters, and report the number of waiting jobs that match. In Python, `skip(ids, ...,
     only_failed=True)` leaves pending and running events alone.
 
     A waiting event is skipped at once, while an earlier event of its aggregate keeps running. An
@@ -233,6 +234,7 @@ def skip(
             selection = select_by_filter(
                 scope, where, include_skipped=False, include_retrying=False
             )
+            _mention_retries(selection, scope, where, "to skip one, pass its id")
             _mention_waiting_jobs(target, source, where)
         _explain(selection, where, target, scope)
         left_out = Selection()
@@ -290,6 +292,15 @@ def _explain(selection: Selection, where: MessageFilter, target: Target, scope: 
         known_names.mention_for_messages(where, target, scope.source)
 
 
+def _mention_retries(selection: Selection, scope: Scope, where: MessageFilter, advice: str) -> None:
+    """Count the retries that match a filter which has selected nothing."""
+    if selection.message_ids:
+        return
+    retries = select_by_filter(scope, where, include_skipped=False, include_retrying=True)
+    if count := len(retries.message_ids):
+        print_remark(f"not included: {retries.describe(count, 'retrying message')}; {advice}")
+
+
 def _mention_pauses(subscribers: Iterable[DeliveryOperations]) -> None:
     for subscriber in subscribers:
         if subscriber.is_paused_by_operator():
@@ -336,7 +347,7 @@ def _mention_waiting_jobs(
         if count := (jobs.scheduled + jobs.unsent + jobs.stored).total():
             print_remark(
                 f"not included: {counted(count, 'waiting job')}, because skip selects only dead "
-                "letters; to drop waiting jobs, run `pragmatic-ddd cancel` with the same options"
+                "letters; to drop one that must not run, run `pragmatic-ddd cancel ID --reason ...`"
             )
 
 

@@ -6,7 +6,7 @@ import typer
 
 from pragmatic_ddd._plain_text import short_repr
 from pragmatic_ddd.ports.timers import SagaStatus
-from pragmatic_ddd_cli import options, views
+from pragmatic_ddd_cli import options, timer_views, views
 from pragmatic_ddd_cli.targets import opened
 from pragmatic_ddd_cli.terminal import (
     CommandError,
@@ -92,19 +92,22 @@ def show(
         if (detail := sagas.find(name, key)) is None:
             hint = _name_hint(sagas, name) or ": it has not started"
             raise CommandError(f"saga {name} has no instance {short_repr(key)}{hint}")
+        timers = detail.timers + detail.cancelled_timers
+        outcomes = {} if as_json else timer_views.outcomes_of(timers, target.jobs(group))
     if as_json:
         print_json(views.instance_json(detail))
     else:
         views.print_instance(detail)
+        if timers:
+            print_line()
+            timer_views.print_timers(timers, outcomes)
+        views.print_failures(detail)
         _print_events(detail)
         if detail.failures:
             print_remark(f"pass --subscriber {name} to `pragmatic-ddd show`, `replay` or `skip`")
 
 
 def _print_events(detail: SagaDetail) -> None:
-    if detail.cancelled_timers:
-        print_line()
-        views.print_timers(detail.cancelled_timers)
     if detail.queued:
         print_line()
         rows = [[event.message_id, event.event_type, event.created_at] for event in detail.queued]

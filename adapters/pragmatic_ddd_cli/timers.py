@@ -8,7 +8,7 @@ import attrs
 import typer
 
 from pragmatic_ddd.ports.timers import TimerKind
-from pragmatic_ddd_cli import known_names, options, views
+from pragmatic_ddd_cli import known_names, options, timer_views
 from pragmatic_ddd_cli.changes import BulkChange, report_ignored
 from pragmatic_ddd_cli.targets import Target, opened
 from pragmatic_ddd_cli.terminal import (
@@ -56,9 +56,12 @@ def list_timers(
 ) -> None:
     """List timers in the order in which they fire.
 
-    A `fired` timer waits for its saga. Filtering by type or aggregate may scan the table, unless
-    both aggregate options are given. The JSON result has `timers` and `next_after`. In Python, use
-    `app.timers`.
+    A `fired` timer waits for its saga. If the saga's handler has raised an error, the table says
+    `retrying` or `failed` instead. It lists a delayed job as `JOB`, although its kind is `EVENT` in
+    --kind and in JSON.
+
+    Filtering by type or aggregate may scan the table, unless both aggregate options are given. The
+    JSON result has `timers` and `next_after`. In Python, use `app.timers`.
     """
     where = _filter(kind, event_type, aggregate_type, aggregate_id, overdue=overdue)
     with opened(app, database, table) as target:
@@ -66,12 +69,13 @@ def list_timers(
         page = target.timers.search(where, limit=limit, after=after)
         if not page.entries:
             known_names.mention_for_timers(where, target)
+        outcomes = {} if as_json else timer_views.outcomes_of(page.entries, target.jobs())
     if as_json:
         print_json({"timers": list(map(attrs.asdict, page.entries)), "next_after": page.next_after})
     elif not page.entries:
         print_remark("no timers match")
     else:
-        views.print_timers(page.entries)
+        timer_views.print_timers(page.entries, outcomes)
         if page.next_after is not None:
             print_remark(f"next page: --after {page.next_after}")
 
@@ -92,9 +96,11 @@ def show(
     with opened(app, database, table) as target:
         target.require(target.subscribers().tables.timers)
         detail = target.timers.find(timer_id) or target.timers.find_cancelled(timer_id)
-    if detail is None:
-        raise CommandError(f"timer {timer_id} {_NOT_FOUND}")
-    fields = attrs.asdict(detail.entry) | {"payload": detail.payload}
+        if detail is None:
+            raise CommandError(f"timer {timer_id} {_NOT_FOUND}")
+        outcomes = {} if as_json else timer_views.outcomes_of([detail.entry], target.jobs())
+    entry = timer_views.with_failure(detail.entry, outcomes.get(detail.entry.id))
+    fields = attrs.asdict(entry) | {"payload": detail.payload}
     if as_json:
         print_json(fields | {"headers": dict(detail.headers)})
     else:

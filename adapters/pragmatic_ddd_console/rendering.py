@@ -28,6 +28,7 @@ from pragmatic_ddd_console.action_results import (
 from pragmatic_ddd_console.menu import Menu
 from pragmatic_ddd_sqlalchemy.operations import JobView, MessageFilter
 from pragmatic_ddd_sqlalchemy.operations.filters import parse_instant
+from pragmatic_ddd_sqlalchemy.operations.history.timeline import is_timeout
 
 Page = Callable[["Visit"], Awaitable[Response]]
 Routes = dict[tuple[str, str], Page]
@@ -51,6 +52,7 @@ def _templates() -> jinja2.Environment:
     environment.filters.update(text.FILTERS)
     environment.filters["ignored_by"] = ignored_by
     environment.tests["generated_key"] = is_default_job_key
+    environment.tests["timeout"] = is_timeout
     environment.globals["zip"] = zip
     return environment
 

@@ -83,6 +83,10 @@ def test_a_search_by_id_has_the_saga_and_its_timeout_in_every_state(trips, cli):
     shown = cli("history show o-1", *database_option(trips)).out
     assert re.search(rf"{TIMEOUT} +FIRED .*\n.* FAILED .*as instructed", shown)
     assert re.search("durable.trip +o-1 +RUNNING", shown)
+    for command in ("history show o-1", "sagas show durable.trip o-1", "timers list"):
+        table = cli(command, *database_option(trips)).out
+        assert re.search(rf"{timer_id} +\S+ +failed +TIMEOUT .*as instructed", table), command
+    assert "as instructed" in cli("timers show", timer_id, *database_option(trips)).out
     found = cli("list --aggregate o-1", *database_option(trips))
     assert re.search(f"{timer_id} +failed", found.out)
     assert "sagas show durable.trip o-1" in found.err

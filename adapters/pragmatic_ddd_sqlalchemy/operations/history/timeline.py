@@ -114,6 +114,13 @@ class Timeline:
         return not (self.total or self.timers or self.cancelled_timers or self.sagas)
 
 
+def is_timeout(event: TimelineEvent) -> bool:
+    """Return whether an event without an outbox row has the form of a saga's timeout."""
+    is_job = event.aggregate_type == event.event_type  # its subscriber may have its name too
+    subscribers = {delivery.subscriber for delivery in event.deliveries}
+    return not is_job and event.aggregate_version is None and subscribers == {event.aggregate_type}
+
+
 def read_timeline(
     connection: sa.Connection, search: AggregateSearch, *, limit: int, offset: int
 ) -> Timeline:
@@ -181,8 +188,8 @@ def _events_of(found: AggregateRows) -> list[TimelineEvent]:
         _own_event(row, location, deliveries.pop(_key_of(row), []))
         for row, location in sorted(own_rows.values(), key=lambda located: located[0]["id"])
     ]
-    received = [_event(rows[0], "deliveries", rows) for rows in deliveries.values()]
-    return list(heapq.merge(received, own, key=lambda event: event.created_at))
+    delivered = [_event(rows[0], "deliveries", rows) for rows in deliveries.values()]
+    return list(heapq.merge(delivered, own, key=lambda event: event.created_at))
 
 
 def _own_event(

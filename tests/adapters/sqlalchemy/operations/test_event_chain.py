@@ -63,7 +63,7 @@ def test_a_received_event_that_failed_is_found_in_its_own_group_only(shop):
 
     page = text_of(visitor_of(shop.app).get("/chain?id=request"))
 
-    assert page.count("Received") == page.count("ship · failed ship : HTTP 503") == 2
+    assert page.count("Delivered") == page.count("ship · failed ship : HTTP 503") == 2
     bounded = find_chain(shop.app.store, shop.app.subscribers, "request", max_rows=1)
     assert (len(bounded.events), bounded.partly_scanned) == (1, {"unhandled deliveries"})
 

@@ -590,6 +590,8 @@ def test_skip_counts_the_waiting_jobs_that_it_leaves(service, cli):
 
         assert result.code == 0
         assert "not included: 3 waiting jobs" in result.err
+        # With the same filter, cancel would drop all these healthy jobs.
+        assert "`pragmatic-ddd cancel ID --reason ...`" in result.err
 
 
 def test_skip_says_that_a_running_function_continues(service, cli):
