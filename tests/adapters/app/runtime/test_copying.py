@@ -199,8 +199,9 @@ def test_a_small_commit_passes_a_paused_bulk_which_resumes_without_a_poll(
 
     with app:
         with app.session() as session, session.begin():
-            for _ in range(300):
-                enqueue(session, Write(label="bulk"))
+            # A job without a key does not pass the relay.
+            for number in range(300):
+                enqueue(session, Write(aggregate_id=f"bulk-{number}", label="bulk"))
         assert is_busy.wait(PATIENCE.total_seconds())
         publish(an_app(new_engine(), roles=[]), "a1")
         app._lifecycle.runtime.senders.relay.wake()  # as a notification does
