@@ -12,8 +12,8 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
 from pragmatic_ddd_sqlalchemy.connections.engine import root_engine
-from pragmatic_ddd_sqlalchemy.inbox.commit_savepoints import refuse_commit
-from pragmatic_ddd_sqlalchemy.inbox.handler_transaction import _GUARD, IN_TEST_TRANSACTION
+from pragmatic_ddd_sqlalchemy.handler_transaction.commit_savepoints import refuse_commit
+from pragmatic_ddd_sqlalchemy.handler_transaction.transaction import _GUARD, IN_TEST_TRANSACTION
 from pragmatic_ddd_sqlalchemy.instrumentation.listeners import (
     SessionEvent,
     add_listener,

@@ -1,1 +1,1 @@
-"""The transaction in which every handler runs, and the inboxes that record events in it."""
+"""The inboxes, which record the events that a hand-wired subscriber has handled."""

@@ -19,7 +19,7 @@ from pragmatic_ddd_sqlalchemy import (
     is_commit_outcome_unknown,
 )
 from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
-from pragmatic_ddd_sqlalchemy.inbox.handler_transaction import HandlerTransactions
+from pragmatic_ddd_sqlalchemy.handler_transaction.transaction import HandlerTransactions
 from tests.adapters.sqlalchemy.test_errors_drivers import POSTGRESQL, run
 from tests.support.sqlalchemy.models import Order, order_table, outbox_message
 from tests.support.sqlalchemy.shop import shop_on, sqlite_shop

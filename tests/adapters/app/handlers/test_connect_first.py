@@ -14,7 +14,7 @@ from pragmatic_ddd.application.background.backoff import Backoff
 from pragmatic_ddd.application.durable import failure_policy
 from pragmatic_ddd.application.durable.calls import current_call
 from pragmatic_ddd_app import AsyncUnitOfWork, Retry, SessionScope
-from pragmatic_ddd_sqlalchemy.inbox import outages
+from pragmatic_ddd_sqlalchemy.handler_transaction import outages
 from tests.adapters.app.handlers.test_handler_timeouts import has_abandoned_handler
 from tests.support.durable.service import (
     HOUR,

@@ -22,7 +22,7 @@ from pragmatic_ddd_sqlalchemy.connections import store_pool
 from pragmatic_ddd_sqlalchemy.connections.timeouts import Checkout
 from pragmatic_ddd_sqlalchemy.deliveries import transactions
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
-from pragmatic_ddd_sqlalchemy.inbox import transaction_watch
+from pragmatic_ddd_sqlalchemy.handler_transaction import transaction_watch
 from tests.support import servers
 from tests.support.durable.fixtures import database, database_named, new_engine
 from tests.support.durable.service import (

@@ -10,7 +10,7 @@ from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from pragmatic_ddd import Job
 from pragmatic_ddd.errors import OutboxStoreError, UnitOfWorkError
 from pragmatic_ddd_app import Application, Router, enqueue, record_event
-from pragmatic_ddd_sqlalchemy.inbox.joined_unit_of_work import JoinedUnitOfWork
+from pragmatic_ddd_sqlalchemy.handler_transaction.joined_unit_of_work import JoinedUnitOfWork
 from tests.support.sqlalchemy.databases import any_shop, shop
 from tests.support.sqlalchemy.models import Happened, Line, Order, OrderPaid, order_table
 from tests.support.sqlalchemy.shop import shop_on

@@ -21,7 +21,7 @@ from pragmatic_ddd.testing.inbox import an_arrival
 from pragmatic_ddd_sqlalchemy import make_sqlite_safe
 from pragmatic_ddd_sqlalchemy.connections import timeouts
 from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
-from pragmatic_ddd_sqlalchemy.inbox import transaction_watch
+from pragmatic_ddd_sqlalchemy.handler_transaction import transaction_watch
 from pragmatic_ddd_sqlalchemy.primitives.event_loops import (
     call_on,
     close_connections,

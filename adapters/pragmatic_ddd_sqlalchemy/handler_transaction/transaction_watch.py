@@ -1,4 +1,4 @@
-"""Detects that the connection of an inbox transaction has gone silent, as after a failover.
+"""Detects that the connection of a handler's transaction has gone silent, as after a failover.
 
 A slow statement looks the same to the client, and a duplicate may wait for a lock as long as the
 first delivery takes. So when a step is overdue, the server is asked about the session over a new
@@ -43,7 +43,7 @@ TIMEOUT_SECONDS = 10.0
 
 
 class Step(enum.Enum):
-    """The steps of an inbox transaction, in order."""
+    """The steps of a handler's transaction, in order."""
 
     BIND = enum.auto()
     CONNECT = enum.auto()

@@ -9,7 +9,7 @@ from sqlalchemy.orm import Session
 
 from pragmatic_ddd.application.durable.calls import current_call
 from pragmatic_ddd.errors import UnitOfWorkError
-from pragmatic_ddd_sqlalchemy.inbox.commit_savepoints import ALLOW_COMMIT_ADVICE
+from pragmatic_ddd_sqlalchemy.handler_transaction.commit_savepoints import ALLOW_COMMIT_ADVICE
 from pragmatic_ddd_sqlalchemy.instrumentation.methods import OverriddenMethod, override_methods
 from pragmatic_ddd_sqlalchemy.primitives.event_loops import can_await
 

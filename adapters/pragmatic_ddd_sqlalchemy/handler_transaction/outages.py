@@ -1,4 +1,4 @@
-"""Decides whether an inbox transaction failed because of the database or because of the event.
+"""Decides whether a handler's transaction failed because of the database or because of the event.
 
 Until the handler is called, the event has contributed only its key. Every database error is then an
 outage, including a missing table, a missing permission and a lock timeout, unless the key itself
@@ -32,7 +32,7 @@ from pragmatic_ddd_sqlalchemy.errors import (
     is_storage_failure,
     with_notes,
 )
-from pragmatic_ddd_sqlalchemy.inbox.transaction_watch import Step, TransactionWatch
+from pragmatic_ddd_sqlalchemy.handler_transaction.transaction_watch import Step, TransactionWatch
 from pragmatic_ddd_sqlalchemy.primitives.error_origins import is_from_other_code
 from pragmatic_ddd_sqlalchemy.primitives.error_types import also_matching
 

@@ -1,4 +1,4 @@
-"""The inbox detects a handler transaction that has ended early, and writes outside it."""
+"""A handler's transaction detects that it has ended early, and writes outside it."""
 
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -18,7 +18,7 @@ from sqlalchemy.orm import Session, SessionTransaction
 
 from pragmatic_ddd.application.durable.calls import current_call
 from pragmatic_ddd.errors import UnitOfWorkError
-from pragmatic_ddd_sqlalchemy.inbox.commit_warnings import OWN_SESSION_ADVICE
+from pragmatic_ddd_sqlalchemy.handler_transaction.commit_warnings import OWN_SESSION_ADVICE
 from pragmatic_ddd_sqlalchemy.instrumentation.methods import override_methods
 from pragmatic_ddd_sqlalchemy.session.consistency.root_locks import (
     keep_loaded_versions,

@@ -1,6 +1,6 @@
 """The transaction in which an event is marked as handled and its handler runs.
 
-Every durable handler runs in it, even without an inbox: its mark is the completion of its delivery.
+The *mark* is the completion of a delivery or, for a hand-wired subscriber, a row in an inbox.
 An inbox begins and ends it like this::
 
     begin ──▶ mark ──▶ duplicate or gap ──▶ roll back; on PostgreSQL, commit a duplicate
@@ -58,18 +58,18 @@ from pragmatic_ddd_sqlalchemy.errors import (
     is_too_many_connections,
     translated,
 )
-from pragmatic_ddd_sqlalchemy.inbox.abandonment import HeldConnection, detached_on_abandon
-from pragmatic_ddd_sqlalchemy.inbox.commit_savepoints import (
+from pragmatic_ddd_sqlalchemy.handler_transaction.abandonment import HeldConnection, detached_on_abandon
+from pragmatic_ddd_sqlalchemy.handler_transaction.commit_savepoints import (
     ALLOW_COMMIT,
     ALLOW_COMMIT_ADVICE,
     commits_as_savepoints,
     refuse_commit,
 )
-from pragmatic_ddd_sqlalchemy.inbox.connection_checks import add_checks, remove_checks
-from pragmatic_ddd_sqlalchemy.inbox.first_use import on_first_use
-from pragmatic_ddd_sqlalchemy.inbox.outages import FailedConnects, OutageClassifier, unavailable
-from pragmatic_ddd_sqlalchemy.inbox.schema_maps import accepting_schema_map
-from pragmatic_ddd_sqlalchemy.inbox.transaction_watch import Step, TransactionWatch
+from pragmatic_ddd_sqlalchemy.handler_transaction.connection_checks import add_checks, remove_checks
+from pragmatic_ddd_sqlalchemy.handler_transaction.first_use import on_first_use
+from pragmatic_ddd_sqlalchemy.handler_transaction.outages import FailedConnects, OutageClassifier, unavailable
+from pragmatic_ddd_sqlalchemy.handler_transaction.schema_maps import accepting_schema_map
+from pragmatic_ddd_sqlalchemy.handler_transaction.transaction_watch import Step, TransactionWatch
 from pragmatic_ddd_sqlalchemy.instrumentation.listeners import (
     ConnectionEvent,
     add_listener,

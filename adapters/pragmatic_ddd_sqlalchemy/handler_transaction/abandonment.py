@@ -16,7 +16,7 @@ from pragmatic_ddd.application.background.threads import start_thread
 from pragmatic_ddd.application.durable.calls import HandlerCall
 from pragmatic_ddd_sqlalchemy.backends.selection import transactions_of
 from pragmatic_ddd_sqlalchemy.connections.engine import has_single_connection
-from pragmatic_ddd_sqlalchemy.inbox.transaction_watch import TransactionWatch
+from pragmatic_ddd_sqlalchemy.handler_transaction.transaction_watch import TransactionWatch
 
 
 class HeldConnection:
