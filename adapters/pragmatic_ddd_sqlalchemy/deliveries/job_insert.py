@@ -38,7 +38,7 @@ from pragmatic_ddd_sqlalchemy.statements.table_sql import TableSql, database_tim
 
 # An older id may be that of a job whose outbox row is purged, and which a sender would deduplicate.
 _MAX_ID_AGE = dt.timedelta(minutes=10)
-_HEAD_START = dt.timedelta(seconds=BACKDATING_SECONDS)
+_BACKDATING = dt.timedelta(seconds=BACKDATING_SECONDS)
 _UUID_LENGTH = 36
 _UUID_VERSION_INDEX = 14
 
@@ -108,7 +108,7 @@ class JobInsert:
         )
         subscription = JobSubscription(subscriber=name, event_type=name, is_ordered=1)
         now = database_time(connection, self._outbox)
-        self._rows.insert(connection, [row_of(message)], [subscription], now, _HEAD_START)
+        self._rows.insert(connection, [row_of(message)], [subscription], now, _BACKDATING)
         self._session_name = connection.exec_driver_sql(f"SELECT {self._session_sql}").scalar_one()
 
     def store(
@@ -151,8 +151,8 @@ class JobInsert:
                 return None
             rows = [row_of(job) for job in jobs]
             check_packet_size(connection, rows)
-            head_start = _HEAD_START if len(messages) < LARGE_COMMIT_SIZE else dt.timedelta()
-            self._rows.insert(connection, rows, subscriptions, now, head_start)
+            backdating = _BACKDATING if len(messages) < LARGE_COMMIT_SIZE else dt.timedelta()
+            self._rows.insert(connection, rows, subscriptions, now, backdating)
         return StoredJobs(jobs, {subscription.subscriber for subscription in subscriptions})
 
     def _note_lent_keys(self, messages: Sequence[OutboxMessage]) -> None:
@@ -209,7 +209,7 @@ class _InsertInSteps:
         jobs: Sequence[Values],
         subscriptions: Sequence[JobSubscription],
         now: dt.datetime,
-        head_start: dt.timedelta,
+        backdating: dt.timedelta,
     ) -> None:
         stored_at = time_text(connection, now)
         sent = {
@@ -244,7 +244,7 @@ class _InsertInSteps:
                     "subscriber": subscription.subscriber,
                     "queue_key": self._queue_key(job, subscription),
                     "due_at": time_text(connection, due_at),
-                    "claim_at": time_text(connection, due_at - head_start),
+                    "claim_at": time_text(connection, due_at - backdating),
                 }
                 for subscription in subscriptions
                 if subscription.event_type == job["event_type"]

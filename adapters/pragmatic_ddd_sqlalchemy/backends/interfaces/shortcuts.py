@@ -75,7 +75,7 @@ class IJobInsert(Protocol):
         jobs: Sequence[Values],
         subscriptions: Sequence[JobSubscription],
         now: dt.datetime,
-        head_start: dt.timedelta,
+        backdating: dt.timedelta,
     ) -> None: ...
 
 

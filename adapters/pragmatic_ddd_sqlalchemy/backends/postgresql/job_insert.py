@@ -27,7 +27,7 @@ INSERT INTO {deliveries} ({message_columns}, consumer_group, subscriber, topic, 
     status, attempts, failures, takeovers, is_started, created_at, status_at, due_at, claim_at)
 SELECT {message_columns}, {group}, subscriber, '', {queue_key}, {unqueued_seq},
     'PENDING', 0, 0, 0, 0, clock, clock, due_at,
-    due_at - make_interval(secs => CAST(:head_start AS float))
+    due_at - make_interval(secs => CAST(:backdating AS float))
 FROM job JOIN json_to_recordset(CAST(:subscriptions AS json))
         AS s (subscriber text, event_type text, is_ordered integer) USING (event_type),
     LATERAL (SELECT clock + (place - 1 - CAST(:count AS bigint)) * interval '1 us' AS due_at) AS d
@@ -56,7 +56,7 @@ class JobInsertStatement:
         jobs: Sequence[Values],
         subscriptions: Sequence[JobSubscription],
         now: dt.datetime,
-        head_start: dt.timedelta,
+        backdating: dt.timedelta,
     ) -> None:
         parameters = {
             "batch": as_json(jobs),
@@ -64,7 +64,7 @@ class JobInsertStatement:
             "subscriptions": as_json([subscription._asdict() for subscription in subscriptions]),
             "group": self._group,
             "now": now,
-            "head_start": head_start.total_seconds(),
+            "backdating": backdating.total_seconds(),
             "receipt": STORED_RECEIPT,
         }
         self._sql.execute(connection, parameters)

@@ -373,7 +373,7 @@ INSERT INTO {outbox} (message_id, aggregate_type, aggregate_id, aggregate_versio
 SELECT n.message_id, n.aggregate_type, n.aggregate_id, n.aggregate_version, n.event_index,
     n.event_type, n.event_version, n.payload, n.headers, 'PENDING', 0, 0,
     n.clock + make_interval(secs =>
-        CASE WHEN n.owned THEN CAST(:grace AS float) ELSE -CAST(:head_start AS float) END),
+        CASE WHEN n.owned THEN CAST(:grace AS float) ELSE -CAST(:backdating AS float) END),
     CASE WHEN n.owned THEN CAST(:claim_token AS text) END,
     CASE WHEN n.owned THEN n.clock END,
     n.clock
@@ -502,7 +502,7 @@ class _PostgreSqlInsert:
     ) -> dict[str, Inserted]:
         """Insert rows in the given order; see ``IOutboxDialect.insert``."""
         sql, parameters = self._statement(rows, reservation)
-        parameters["head_start"] = float(backdating)  # the driver chooses a type per integer
+        parameters["backdating"] = float(backdating)  # the driver chooses a type per integer
         return {
             message_id: Inserted(id=row_id, owned=owned, default_schema=schema)
             for message_id, row_id, owned, schema in sql.execute(connection, parameters).all()

@@ -314,7 +314,7 @@ INSERT INTO {outbox} (message_id, aggregate_type, aggregate_id, aggregate_versio
 SELECT n.message_id, n.aggregate_type, n.aggregate_id, n.aggregate_version, n.event_index,
     n.event_type, n.event_version, n.payload, n.headers, 'PENDING', 0, 0,
     strftime('%Y-%m-%d %H:%M:%f', 'now',
-        printf('%+.6f seconds', CASE WHEN n.owned THEN :grace ELSE -:head_start END)) || '000',
+        printf('%+.6f seconds', CASE WHEN n.owned THEN :grace ELSE -:backdating END)) || '000',
     CASE WHEN n.owned THEN :claim_token END,
     CASE WHEN n.owned THEN {now} END,
     {now}
@@ -413,7 +413,7 @@ class SqliteDialect:
         reservation: Reservation | None,
         backdating: int = 0,
     ) -> dict[str, Inserted]:
-        parameters = insert_parameters(rows, reservation) | {"head_start": backdating}
+        parameters = insert_parameters(rows, reservation) | {"backdating": backdating}
         inserted = self._insert.execute(connection, parameters)
         # SQLite 3.40 evaluates RETURNING claim_token IS NOT NULL to 1 for a selected NULL.
         return {
