@@ -1,4 +1,4 @@
-"""Throughput and memory of a durable subscriber with a large backlog, or with parked rows.
+"""Throughput and memory of a durable subscriber with a large backlog, or with postponed rows.
 
 SQL fills the tables with copies of one delivery that the library has stored. In each round, a new
 process handles the same number of events in batches: all of the small backlog, or the next ones of
@@ -57,24 +57,24 @@ _DELIVERY = {
 def run(*, quick: bool) -> Findings:
     """Measure on PostgreSQL."""
     if quick:
-        return measure(small=2_000, large=100_000, parked=10_000, rounds=1)
-    return measure(small=20_000, large=1_000_000, parked=100_000, rounds=3)
+        return measure(small=2_000, large=100_000, postponed=10_000, rounds=1)
+    return measure(small=20_000, large=1_000_000, postponed=100_000, rounds=3)
 
 
-def measure(*, small: int, large: int, parked: int, rounds: int) -> Findings:
+def measure(*, small: int, large: int, postponed: int, rounds: int) -> Findings:
     with ExitStack() as stack:
         backlogs = {
             name: _Backlog(stack.enter_context(own_schema("postgresql")), small)
-            for name in ("20k", "1m", "parked")
+            for name in ("20k", "1m", "postponed")
         }
         backlogs["1m"].fill("order", large)
-        backlogs["parked"].fill("parked", parked, behind_dead_letters=True)
+        backlogs["postponed"].fill("postponed", postponed, behind_dead_letters=True)
         measured = in_turn(
             {name: backlog.drain for name, backlog in backlogs.items()}, rounds=rounds
         )
     findings = Findings()
     findings.ratio("durable_pending_1m_vs_20k", measured.ratio("1m", "20k"))
-    findings.ratio("durable_parked_vs_clean", measured.ratio("parked", "20k"))
+    findings.ratio("durable_postponed_vs_clean", measured.ratio("postponed", "20k"))
     for name, backlog in backlogs.items():
         findings.figure(f"durable_peak_rss_mb.{name}", max(backlog.peaks))
     findings.medians("handled_per_second.backlog", measured)
@@ -135,7 +135,7 @@ class _Backlog:
         query = "SELECT aggregate_id FROM durable_delivery WHERE status = 'DONE'"
         with self.engine.connect() as connection:
             done = Counter(connection.exec_driver_sql(query).scalars())
-        if any(aggregate_id.startswith("parked") for aggregate_id in done):
+        if any(aggregate_id.startswith("postponed") for aggregate_id in done):
             raise BenchError("an event behind a dead letter was handled")
         expected = [
             (aggregate_id, step) for aggregate_id, count in done.items() for step in range(count)

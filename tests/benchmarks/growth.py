@@ -1,4 +1,4 @@
-"""The cost of table growth: sent rows, parked rows, stale statistics and old snapshots.
+"""The cost of table growth: sent rows, postponed rows, stale statistics and old snapshots.
 
 The relay drains the same small backlog with and without each condition.
 """
@@ -31,7 +31,7 @@ _NO_STATISTICS = {
     "postgresql": "SET (autovacuum_enabled = false)",
     "mariadb": "STATS_PERSISTENT = 1, STATS_AUTO_RECALC = 0",
 }
-_LONG_AGO_SECONDS = 2 * 60 * 60  # what was stored so long ago is parked for an hour
+_LONG_AGO_SECONDS = 2 * 60 * 60  # what was stored so long ago is postponed for an hour
 
 
 @attrs.frozen(kw_only=True)
@@ -40,19 +40,19 @@ class Sizes:
 
     Attributes:
         backlog: Rows that are drained in each round.
-        parked: Rows that wait behind dead letters.
+        postponed: Rows that wait behind dead letters.
         million: Rows of a history.
         rounds: How often each contender has its turn.
     """
 
     backlog: int
-    parked: int
+    postponed: int
     million: int
     rounds: int
 
 
-_FULL = Sizes(backlog=20_000, parked=100_000, million=1_000_000, rounds=5)
-_QUICK = Sizes(backlog=5_000, parked=10_000, million=100_000, rounds=3)
+_FULL = Sizes(backlog=20_000, postponed=100_000, million=1_000_000, rounds=5)
+_QUICK = Sizes(backlog=5_000, postponed=10_000, million=100_000, rounds=3)
 
 
 class Rejecting(NoPublisher):
@@ -67,21 +67,21 @@ def run(*, quick: bool) -> Findings:
     sizes = _QUICK if quick else _FULL
     findings = Findings()
     for kind, suffix in (("postgresql", ""), ("mariadb", "_mariadb")):
-        findings.add(_parked(kind, suffix, sizes))
+        findings.add(_postponed(kind, suffix, sizes))
         findings.add(_history(kind, suffix, sizes))
         findings.add(_stale_statistics(kind, suffix, sizes))
     findings.add(_held_snapshot(sizes))
     return findings
 
 
-def _parked(kind: str, suffix: str, sizes: Sizes) -> Findings:
+def _postponed(kind: str, suffix: str, sizes: Sizes) -> Findings:
     findings = Findings()
-    parked = _STUCK + sizes.parked
+    postponed = _STUCK + sizes.postponed
     with ExitStack() as stack:
         clean = stack.enter_context(bench_database(kind))
         beside = stack.enter_context(bench_database(kind))
-        findings.rate(f"parking_ms.at_once.{kind}", 1000 * _park_at_once(beside, parked))
-        findings.rate(f"parking_ms.met.{kind}", 1000 * _park_what_is_met(beside, sizes))
+        findings.rate(f"postponing_ms.at_once.{kind}", 1000 * _postpone_at_once(beside, postponed))
+        findings.rate(f"postponing_ms.met.{kind}", 1000 * _postpone_what_is_met(beside, sizes))
         measured = in_turn(
             {
                 name: Backlog(
@@ -91,16 +91,16 @@ def _parked(kind: str, suffix: str, sizes: Sizes) -> Findings:
                     begin=database.forget_sent,
                     left=left,
                 ).warmed_up()
-                for name, database, left in (("clean", clean, 0), ("parked", beside, parked))
+                for name, database, left in (("clean", clean, 0), ("postponed", beside, postponed))
             },
             rounds=sizes.rounds,
         )
-    findings.ratio(f"parked_vs_clean{suffix}", measured.ratio("parked", "clean"))
+    findings.ratio(f"postponed_vs_clean{suffix}", measured.ratio("postponed", "clean"))
     findings.medians(f"events_per_second.{kind}", measured)
     return findings
 
 
-def _park_at_once(database: BenchDatabase, rows: int) -> float:
+def _postpone_at_once(database: BenchDatabase, rows: int) -> float:
     """Return the seconds of a round that makes dead letters of what all others wait behind."""
     refill(database, Rows(count=rows, aggregates=_STUCK, prefix="stuck"))
     relay = OutboxRelay(store=database.store(), publisher=Rejecting())
@@ -112,15 +112,15 @@ def _park_at_once(database: BenchDatabase, rows: int) -> float:
         logging.disable(logging.NOTSET)
     seconds = time.perf_counter() - started
     if done.dead != _STUCK or relay.run_once().claimed:
-        raise BenchError(f"not all rows are parked behind {_STUCK} dead letters: {done}")
+        raise BenchError(f"not all rows are postponed behind {_STUCK} dead letters: {done}")
     return seconds
 
 
-def _park_what_is_met(database: BenchDatabase, sizes: Sizes) -> float:
+def _postpone_what_is_met(database: BenchDatabase, sizes: Sizes) -> float:
     """Return the seconds until a backlog is sent that comes after rows behind dead letters."""
     stuck = Rows(count=_STUCK, prefix="stuck", status="FAILED", age_seconds=_LONG_AGO_SECONDS)
     waiting = Rows(
-        count=sizes.parked,
+        count=sizes.postponed,
         aggregates=_STUCK,
         prefix="waiting",
         of="stuck",
@@ -128,7 +128,7 @@ def _park_what_is_met(database: BenchDatabase, sizes: Sizes) -> float:
     )
     refill(database, stuck, waiting, Rows(count=sizes.backlog))
     seconds = relay_drains(database)(sizes.backlog)
-    database.check_all_sent(but=_STUCK + sizes.parked)
+    database.check_all_sent(but=_STUCK + sizes.postponed)
     while database.store().tidy():
         pass
     return seconds

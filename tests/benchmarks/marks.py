@@ -60,7 +60,7 @@ MARKS: Mapping[str, Mark] = {
     "hot_1_vs_unique": _at_least(0.80, 0.95),
     "hot_100_vs_unique": _at_least(0.80, 0.95),
     "purge_vs_drain": _at_least(1.00, 2.00),
-    "parked_vs_clean": _at_least(0.80, 0.95),
+    "postponed_vs_clean": _at_least(0.80, 0.95),
     "sent_1m_vs_empty": _at_least(0.90, 0.95),
     "status_1m_vs_100k": _at_most(2, 1.2),
     "notify_vs_poll_p50": _at_most(0.05, 0.02),

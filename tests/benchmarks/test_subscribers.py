@@ -12,9 +12,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.service("postgresql")]
 
 
 def test_generated_backlogs_are_handled_once_and_in_order():
-    findings = durable_backlog.measure(small=100, large=500, parked=100, rounds=1)
+    findings = durable_backlog.measure(small=100, large=500, postponed=100, rounds=1)
 
-    assert findings.figures["durable_parked_vs_clean"] > 0
+    assert findings.figures["durable_postponed_vs_clean"] > 0
 
 
 @pytest.mark.service("kafka")

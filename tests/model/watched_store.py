@@ -272,7 +272,7 @@ def _is_as_expected(row: Row | None, expected: Row, now: dt.datetime, *, is_mine
     if not same or not expected.is_open:
         return same
     if expected.is_free and not is_mine:
-        return True  # it may have been parked behind a dead letter
+        return True  # it may have been postponed behind a dead letter
     # A released row is due immediately, and may get back its earlier due time.
     is_late = row.due_at > expected.due_at + _ROUNDING
     is_early = row.due_at < expected.due_at - _ROUNDING and expected.due_at > now

@@ -193,7 +193,7 @@ class DeliveryChanges:
             attempt = functools.partial(self._try, change, rows, revocation)
             changed, rows = self._transactions.write(attempt)
             count += len(changed)
-            # After the commit, or a claim could park them again.
+            # After the commit, or a claim could postpone them again.
             if wakes_dependents and (changed or to_wake):
                 to_wake = self._transactions.write(functools.partial(self._wake, changed, to_wake))
             holders = revocation.holders({row["queue_key"] for row in rows}) if revocation else []

@@ -30,7 +30,7 @@ class TidyingContract(OutboxStoreBinding):
         store.store([a_message("m1")])
         store.mark_failed(failed(*claim_all(store)))
         store.store([a_message("m2", version=2), a_message("m3", of="2")])
-        self.pass_time(store, A_MINUTE)  # a new row would be parked for only a second
+        self.pass_time(store, A_MINUTE)  # a new row would be postponed for only a second
 
         assert store.tidy() == 1
         assert store.tidy() == 0
@@ -101,13 +101,13 @@ class TidyingContract(OutboxStoreBinding):
         dead, tried = claim_all(store)
         store.mark_failed(failed(dead))
         store.retry_later(failed(tried, retry_in=2 * A_MINUTE))
-        store.store([a_message("parked")])
-        self.pass_time(store, A_MINUTE)  # a new row would be parked for only a second
+        store.store([a_message("postponed")])
+        self.pass_time(store, A_MINUTE)  # a new row would be postponed for only a second
         assert store.tidy() == 1
-        before = [row(store, name) for name in ("parked", "tried")]
+        before = [row(store, name) for name in ("postponed", "tried")]
 
         assert store.tidy() == 0
-        assert [row(store, name) for name in ("parked", "tried")] == before
+        assert [row(store, name) for name in ("postponed", "tried")] == before
 
     def test_retry_scheduled_while_the_clock_was_ahead_becomes_due(
         self, store: IOutboxStore

@@ -81,25 +81,25 @@ def test_one_statement_marks_rows_and_commits(outbox, new_store, results, driver
 
 
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2", "asyncpg"])
-def test_one_statement_dead_letters_a_row_and_parks_its_successors(outbox, new_store, driver):
+def test_one_statement_dead_letters_a_row_and_postpones_its_successors(outbox, new_store, driver):
     outbox.store().store([a_message(of="order", version=version) for version in (1, 2, 3)])
     store = new_store(driver)
     claimed = outbox.store().claim_pending(batch_size=1, lease=A_MINUTE)
     columns = outbox.table.c
-    parked = sa.select(sa.func.count()).where(
+    postponed = sa.select(sa.func.count()).where(
         columns.status == "PENDING", columns.due_at > sa.func.now()
     )
-    parked_counts = []
+    postponed_counts = []
 
     @sa.event.listens_for(store.engine, "after_cursor_execute")
-    def count_parked(*_):
+    def count_postponed(*_):
         with outbox.engine.connect() as observer:
-            parked_counts.append(observer.scalar(parked))
+            postponed_counts.append(observer.scalar(postponed))
 
     store.next_due_in()  # a new connection runs set-up statements
-    parked_counts.clear()
+    postponed_counts.clear()
     assert store.mark_failed(failed(*claimed)) == 1
-    assert parked_counts == [2]
+    assert postponed_counts == [2]
     assert outbox.store().backlog().failed == 1
 
 

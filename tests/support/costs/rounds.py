@@ -46,7 +46,7 @@ def of_clean_round(database: BenchDatabase) -> list[str]:
 
 
 def of_troubled_round(database: BenchDatabase) -> list[str]:
-    """Return those of a round with failures, a dead letter, and rows parked and given back."""
+    """Return those of a round with failures, a dead letter, and rows postponed and given back."""
     relay = OutboxRelay(store=database.store(), publisher=TroubledPublisher())
     refill(database, _CLEAN)
     relay.run_once()  # the first one has more to say to a server

@@ -145,7 +145,7 @@ class Statements[T]:
             ``beyond_horizon`` and ``future_dated``; see the next statements.
         lock_blocked: Selects, among the first ``limit`` due rows, those that a FAILED row blocks.
         lock_blockers: Locks the FAILED rows of the given aggregates against a replay or skip.
-        park: Postpones rows by id.
+        postpone: Postpones rows by id.
         lock_beyond_horizon: Selects rows due beyond ``horizon``, after the clock stepped back.
         lock_future_dated: Selects, among the next ``limit`` rows to become due, those created or
             claimed in the future. This detects smaller clock steps.
@@ -158,8 +158,8 @@ class Statements[T]:
         lock_dead_letters: Selects FAILED rows by message id; SKIPPED too with ``also_skipped``.
         replay: Resets rows to PENDING by id.
         skip: Sets rows to SKIPPED by id. Takes ``note``.
-        lock_parked: Selects the unclaimed rows of the given aggregates that are not yet due.
-        find_parked: Selects one such row, even if it is locked.
+        lock_postponed: Selects the unclaimed rows of the given aggregates that are not yet due.
+        find_postponed: Selects one such row, even if it is locked.
         wake: Makes rows due by id.
         lock_purgeable: Selects up to ``limit`` rows sent or skipped at least ``older_than`` seconds
             ago, with their receipts.
@@ -183,7 +183,7 @@ class Statements[T]:
     find_reschedulable: T
     lock_blocked: T
     lock_blockers: T
-    park: T
+    postpone: T
     lock_beyond_horizon: T
     lock_future_dated: T
     reset_due: T
@@ -194,8 +194,8 @@ class Statements[T]:
     lock_dead_letters: T
     replay: T
     skip: T
-    lock_parked: T
-    find_parked: T
+    lock_postponed: T
+    find_postponed: T
     wake: T
     lock_purgeable: T
     delete: T
@@ -313,7 +313,7 @@ class IOutboxDialect(Protocol):
 
     @abstractmethod
     def dead_letter(self, connection: sa.Connection, failures: Sequence[dict[str, Any]]) -> int:
-        """Mark rows FAILED, fenced by claim token, and park the unlocked rows that they block.
+        """Mark rows FAILED, fenced by claim token, and postpone the unlocked rows that they block.
 
         Args:
             connection: Needs an open transaction, unless ``can_dead_letter_at_once``.

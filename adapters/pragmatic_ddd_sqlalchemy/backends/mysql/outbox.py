@@ -57,12 +57,12 @@ FRAGMENTS = {
     "ahead": """(o.claimed_at > UTC_TIMESTAMP(6) + INTERVAL 1 SECOND
     OR (o.claim_token IS NULL AND o.failures = 0
         AND o.created_at > UTC_TIMESTAMP(6) + INTERVAL 1 SECOND))""",
-    "parked": """JSON_TABLE(:batch, '$[*]' COLUMNS (aggregate_type {key} PATH '$.aggregate_type',
+    "postponed": """JSON_TABLE(:batch, '$[*]' COLUMNS (aggregate_type {key} PATH '$.aggregate_type',
     aggregate_id {key} PATH '$.aggregate_id')) AS b
 STRAIGHT_JOIN {outbox} AS o FORCE INDEX ({unsent}) ON o.unsent = 1
     AND o.aggregate_type = b.aggregate_type AND o.aggregate_id = b.aggregate_id
 WHERE {waits} AND o.due_at > UTC_TIMESTAMP(6)""",
-    "parked_until": """UTC_TIMESTAMP(6) + INTERVAL LEAST(GREATEST(
+    "postponed_until": """UTC_TIMESTAMP(6) + INTERVAL LEAST(GREATEST(
     TIMESTAMPDIFF(MICROSECOND, o.created_at, UTC_TIMESTAMP(6)), 60000000), 3600000000)
     MICROSECOND""",
     "due_first": "LEAST(o.created_at, UTC_TIMESTAMP(6)) - INTERVAL {backdating} SECOND",
@@ -221,8 +221,8 @@ STRAIGHT_JOIN {outbox} AS o FORCE INDEX ({hindered}) ON o.hindered = 1
 WHERE o.status = 'FAILED'
 FOR UPDATE {of_o} SKIP LOCKED
 """,
-    park="""
-UPDATE {ids} {by_id} SET o.due_at = {parked_until}
+    postpone="""
+UPDATE {ids} {by_id} SET o.due_at = {postponed_until}
 """,
     find_reschedulable="""
 SELECT (
@@ -311,10 +311,10 @@ UPDATE {ids} {by_id}
 SET o.last_error = LEFT(CONCAT(:note, COALESCE(CONCAT(' | ', o.last_error), '')), :length),
     o.sent_at = UTC_TIMESTAMP(6), o.status = 'SKIPPED'
 """,
-    lock_parked="""
-SELECT o.id FROM {parked} FOR UPDATE {of_o} SKIP LOCKED
+    lock_postponed="""
+SELECT o.id FROM {postponed} FOR UPDATE {of_o} SKIP LOCKED
 """,
-    find_parked="SELECT o.id FROM {parked} LIMIT 1",
+    find_postponed="SELECT o.id FROM {postponed} LIMIT 1",
     wake="""
 UPDATE {ids} {by_id} SET o.due_at = {due_first}
 """,
@@ -493,5 +493,5 @@ class MySqlDialect:
             self._lock_successors.execute(connection, {"batch": as_json(ids)}).scalars().all()
         )
         if successors:
-            self.statements.park.execute(connection, {"batch": as_json(sorted(successors))})
+            self.statements.postpone.execute(connection, {"batch": as_json(sorted(successors))})
         return changed

@@ -34,7 +34,7 @@ from pragmatic_ddd_sqlalchemy.tables import UNCONFIRMED_AT
 # Shared SQL fragments. A fragment may refer to the ones after it.
 FRAGMENTS = {
     "mark": f"TIMESTAMPTZ '{UNCONFIRMED_AT.date()} UTC'",
-    "parked_of_b": """SELECT o.id FROM {unsent_of_b}
+    "postponed_of_b": """SELECT o.id FROM {unsent_of_b}
     AND CASE WHEN {waits} AND o.due_at > clock_timestamp() THEN true ELSE false END""",
     # For a LATERAL subquery with a lock or a limit. A join could read every unsent row.
     "unsent_of_b": """{outbox} AS o
@@ -57,7 +57,7 @@ FRAGMENTS = {
     "ahead": """(o.claimed_at > clock_timestamp() + interval '1 second'
     OR (o.claim_token IS NULL AND o.failures = 0
         AND o.created_at > clock_timestamp() + interval '1 second'))""",
-    "parked_until": """clock_timestamp() + LEAST(
+    "postponed_until": """clock_timestamp() + LEAST(
     GREATEST(clock_timestamp() - o.created_at, interval '1 minute'), interval '1 hour')""",
     "due_first": "LEAST(o.created_at, clock_timestamp()) - interval '{backdating} seconds'",
     "has_just_become_due": """CASE WHEN o.status IN ('PENDING', 'PROCESSING') THEN o.due_at
@@ -219,8 +219,8 @@ SELECT o.* FROM {aggregates}, LATERAL (
 ) AS o
 WHERE {few_aggregates}
 """,
-    park="""
-UPDATE {outbox} AS o SET due_at = {parked_until} WHERE o.id IN ({ids})
+    postpone="""
+UPDATE {outbox} AS o SET due_at = {postponed_until} WHERE o.id IN ({ids})
 """,
     find_reschedulable="""
 SELECT (
@@ -314,12 +314,12 @@ SET status = 'SKIPPED', sent_at = clock_timestamp(),
     last_error = left(CAST(:note AS text) || COALESCE(' | ' || o.last_error, ''), :length)
 WHERE o.id IN ({ids})
 """,
-    lock_parked="""
-SELECT o.id FROM {aggregates}, LATERAL ({parked_of_b} FOR UPDATE OF o SKIP LOCKED) AS o
+    lock_postponed="""
+SELECT o.id FROM {aggregates}, LATERAL ({postponed_of_b} FOR UPDATE OF o SKIP LOCKED) AS o
 WHERE {few_aggregates}
 """,
-    find_parked="""
-SELECT o.id FROM {aggregates}, LATERAL ({parked_of_b} {in_index_order} LIMIT 1) AS o
+    find_postponed="""
+SELECT o.id FROM {aggregates}, LATERAL ({postponed_of_b} {in_index_order} LIMIT 1) AS o
 WHERE {few_aggregates} LIMIT 1
 """,
     wake="""
@@ -460,7 +460,7 @@ RETURNING {claimed_columns},
     date_part('epoch', statement_timestamp()) - date_part('epoch', o.created_at) AS age
 """
 
-# No row is updated twice: the failed rows had a claim token, and the parked rows have none.
+# No row is updated twice: the failed rows had a claim token, and the postponed rows have none.
 _DEAD_LETTER = """
 WITH failed AS (
     {mark_failed} RETURNING o.id, o.aggregate_type, o.aggregate_id
@@ -469,8 +469,8 @@ WITH failed AS (
         SELECT o.id FROM {unsent_of_b} AND o.id > b.id AND {still_waits}
         FOR UPDATE OF o SKIP LOCKED
     ) AS o
-), parked AS (
-    UPDATE {outbox} AS o SET due_at = {parked_until}
+), postponed AS (
+    UPDATE {outbox} AS o SET due_at = {postponed_until}
     WHERE o.id IN (SELECT b.id FROM tail AS b WHERE {few_ids})
 )
 SELECT count(*) FROM failed

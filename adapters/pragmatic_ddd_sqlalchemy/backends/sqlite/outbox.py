@@ -30,13 +30,13 @@ from pragmatic_ddd_sqlalchemy.rows import CLAIMED_COLUMNS, Row, as_json, batches
 #
 # Shared SQL fragments. A fragment may refer to the ones after it.
 FRAGMENTS = {
-    "parked_until": """strftime('%Y-%m-%d %H:%M:%f', 'now', printf('%+.6f seconds', min(3600.0,
+    "postponed_until": """strftime('%Y-%m-%d %H:%M:%f', 'now', printf('%+.6f seconds', min(3600.0,
         max(60.0, (julianday('now') - julianday(o.created_at)) * 86400.0)))) || '000'""",
     # The one-second tolerance separates a clock step from the delay between two clock readings.
     "ahead": """(o.claimed_at > {soon}
     OR (o.claim_token IS NULL AND o.failures = 0 AND o.created_at > {soon}))""",
     "soon": "(strftime('%Y-%m-%d %H:%M:%f', 'now', '+1 seconds') || '000')",
-    "parked": """(
+    "postponed": """(
     SELECT json_extract(value, '$.aggregate_type') AS aggregate_type,
         json_extract(value, '$.aggregate_id') AS aggregate_id
     FROM json_each(:batch)
@@ -209,7 +209,7 @@ WHERE f.status NOT IN ('SENT', 'SKIPPED')
     AND (f.status <> 'PENDING' OR f.failures > 0 OR f.claim_token IS NOT NULL)
     AND f.status = 'FAILED'
 """,
-    park="UPDATE {outbox} AS o SET due_at = {parked_until} WHERE o.id IN ({ids})",
+    postpone="UPDATE {outbox} AS o SET due_at = {postponed_until} WHERE o.id IN ({ids})",
     find_reschedulable="""
 SELECT (
     SELECT o.id FROM {outbox} AS o
@@ -293,8 +293,8 @@ SET status = 'SKIPPED', sent_at = {now},
     last_error = substr(:note || COALESCE(' | ' || o.last_error, ''), 1, :length)
 WHERE o.id IN ({ids})
 """,
-    lock_parked="SELECT o.id FROM {parked}",
-    find_parked="SELECT o.id FROM {parked} LIMIT 1",
+    lock_postponed="SELECT o.id FROM {postponed}",
+    find_postponed="SELECT o.id FROM {postponed} LIMIT 1",
     wake="UPDATE {outbox} AS o SET due_at = {due_first} WHERE o.id IN ({ids})",
     lock_purgeable="""
 SELECT o.id, o.receipt FROM {outbox} AS o
@@ -369,8 +369,8 @@ WHERE o.id = mine.id AND (gaps.id IS NULL OR mine.id < gaps.id)
 RETURNING {returned_columns}, round((julianday('now') - julianday(created_at)) * 86400.0, 3)
 """
 
-_PARK_SUCCESSORS = """
-UPDATE {outbox} AS o SET due_at = {parked_until}
+_POSTPONE_SUCCESSORS = """
+UPDATE {outbox} AS o SET due_at = {postponed_until}
 WHERE o.id IN (
     SELECT o.id FROM {outbox} AS f
     JOIN {outbox} AS o ON o.aggregate_type = f.aggregate_type
@@ -391,7 +391,7 @@ class SqliteDialect:
     claim_one: Sql | None = None
     _insert: Sql
     _take: Sql
-    _park_successors: Sql
+    _postpone_successors: Sql
 
     @classmethod
     def for_table(cls, table: sa.Table, dialect: sa.Dialect, backdating: int = 0) -> Self:
@@ -403,7 +403,7 @@ class SqliteDialect:
             statements=render_all(STATEMENTS, names),
             insert=render(_INSERT, names),
             take=render(_TAKE, names),
-            park_successors=render(_PARK_SUCCESSORS, names),
+            postpone_successors=render(_POSTPONE_SUCCESSORS, names),
         )
 
     def insert(
@@ -454,5 +454,5 @@ class SqliteDialect:
             for batch in batches(failures)
         )
         ids = [failure["id"] for failure in failures]
-        self._park_successors.execute(connection, {"batch": as_json(ids)})
+        self._postpone_successors.execute(connection, {"batch": as_json(ids)})
         return changed

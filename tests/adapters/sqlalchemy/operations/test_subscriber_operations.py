@@ -96,7 +96,7 @@ def test_a_retry_is_changed_only_while_it_is_unclaimed(shop):
 def test_dependents_are_woken(shop, action):
     shop.store.register([attrs.evolve(MAIL, depends_on=["ship"])])
     shop.fail("a1")
-    pass_time(shop.engine)  # an old dependent is parked for minutes
+    pass_time(shop.engine)  # an old dependent is postponed for minutes
     assert not claim(shop.store, "mail", depends_on=["ship"])
     shop.stop_serving()
 

@@ -28,7 +28,7 @@ _BY_ID = (
     "lock_ids",
     "unclaimed",
     "find_sendable",
-    "park",
+    "postpone",
     "reset_due",
     "replay",
     "skip",

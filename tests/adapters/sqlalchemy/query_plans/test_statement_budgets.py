@@ -26,7 +26,7 @@ class Budget(NamedTuple):
 
     Attributes:
         clean_round: A relay round of 200 confirmed messages: claim, verify and mark.
-        troubled_round: A round with failures, a dead letter, and parked and released rows.
+        troubled_round: A round with failures, a dead letter, and postponed and released rows.
         events_of_a_commit: Storing any number of aggregate events in a commit.
         recorded_event: Recording an event on a connection.
         eager_event: Storing one event, claiming it, and writing the result of its eager send.

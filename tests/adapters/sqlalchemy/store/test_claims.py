@@ -309,15 +309,15 @@ def test_a_resumed_claim_does_not_undo_a_concurrent_return_to_earlier_rows(
 
 
 @pytest.mark.service("postgresql")
-def test_a_resumed_claim_leaves_the_rows_behind_a_dead_letter_parked(long_backlog):
+def test_a_resumed_claim_leaves_the_rows_behind_a_dead_letter_postponed(long_backlog):
     (claimed,) = long_backlog.claim_pending(batch_size=1, lease=A_MINUTE)
-    long_backlog.store([a_message("parked", of="c", version=2)])
+    long_backlog.store([a_message("postponed", of="c", version=2)])
     long_backlog.mark_failed([FailedTry(claimed=claimed, error="bad", retry_in=dt.timedelta())])
-    parked = long_backlog.find("parked")
+    postponed = long_backlog.find("postponed")
     long_backlog.store([a_message("newcomer", of="c", version=3)])
 
     assert _claim_one(long_backlog) == ["late"]
-    assert long_backlog.find("parked").due_at == parked.due_at
+    assert long_backlog.find("postponed").due_at == postponed.due_at
 
 
 @pytest.mark.service("postgresql")

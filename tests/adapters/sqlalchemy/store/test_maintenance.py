@@ -1,4 +1,4 @@
-"""Concurrent parking and waking: no row stays parked after its dead letter is resolved."""
+"""Concurrent postponement and waking: no row stays postponed after its dead letter is resolved."""
 
 import logging
 from collections.abc import Callable, Iterator
@@ -68,7 +68,7 @@ def _sendable(store: SqlAlchemyOutboxStore) -> list[str]:
 
 
 @pytest.mark.parametrize("revive", REVIVALS)
-def test_a_new_row_is_not_parked_once_its_dead_letter_is_resolved(
+def test_a_new_row_is_not_postponed_once_its_dead_letter_is_resolved(
     database: OutboxDatabase, others: ThreadPoolExecutor, revive: Revive
 ) -> None:
     store = _with_a_dead_head(database)
@@ -86,7 +86,7 @@ def test_a_new_row_is_not_parked_once_its_dead_letter_is_resolved(
 
 
 @pytest.mark.parametrize("revive", REVIVALS)
-def test_a_row_being_parked_is_unparked_when_its_dead_letter_is_resolved(
+def test_a_row_being_postponed_is_woken_when_its_dead_letter_is_resolved(
     database: OutboxDatabase, others: ThreadPoolExecutor, revive: Revive
 ) -> None:
     store = _with_a_dead_head(database)
@@ -94,10 +94,10 @@ def test_a_row_being_parked_is_unparked_when_its_dead_letter_is_resolved(
 
     def let_it_begin() -> None:
         going.append(others.submit(revive, store))
-        # It must wait for the parking to commit. If it does not, it finishes within this time.
+        # It must wait for the postponement to commit. If it does not, it finishes within this time.
         wait(going, _A_MOMENT_SECONDS)
 
-    once_after(database.engine, _sql(database).park, let_it_begin)
+    once_after(database.engine, _sql(database).postpone, let_it_begin)
 
     store.tidy()
 
@@ -106,7 +106,7 @@ def test_a_row_being_parked_is_unparked_when_its_dead_letter_is_resolved(
 
 
 @pytest.mark.parametrize("revive", REVIVALS)
-def test_a_briefly_locked_row_is_unparked_when_its_dead_letter_is_resolved(
+def test_a_briefly_locked_row_is_woken_when_its_dead_letter_is_resolved(
     database: OutboxDatabase, others: ThreadPoolExecutor, revive: Revive
 ) -> None:
     store = _with_a_dead_head(database)
@@ -115,7 +115,7 @@ def test_a_briefly_locked_row_is_unparked_when_its_dead_letter_is_resolved(
 
     with database.engine.connect() as connection:
         connection.execute(newcomer.with_for_update())
-        once_after(database.engine, _sql(database).lock_parked, connection.rollback)
+        once_after(database.engine, _sql(database).lock_postponed, connection.rollback)
 
         assert others.submit(revive, store).result(_DEADLINE_SECONDS) == 1
         assert not connection.in_transaction()

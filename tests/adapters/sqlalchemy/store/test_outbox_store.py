@@ -397,7 +397,7 @@ def test_a_server_that_is_too_old_is_rejected(monkeypatch: pytest.MonkeyPatch) -
             store.claim_pending(batch_size=1, lease=A_MINUTE)
 
 
-def test_a_row_between_two_dead_letters_is_parked(database: OutboxDatabase) -> None:
+def test_a_row_between_two_dead_letters_is_postponed(database: OutboxDatabase) -> None:
     store = database.store()
     store.store([a_message(version=version) for version in (1, 2, 3)])
     first, between, last = store.claim_pending(batch_size=3, lease=A_MINUTE)
@@ -407,14 +407,14 @@ def test_a_row_between_two_dead_letters_is_parked(database: OutboxDatabase) -> N
     assert store.tidy() == 1
 
 
-def test_a_replay_succeeds_although_the_search_for_parked_rows_fails(
+def test_a_replay_succeeds_although_the_search_for_postponed_rows_fails(
     database: OutboxDatabase, caplog: pytest.LogCaptureFixture
 ) -> None:
     def fail() -> None:
         raise OutboxStoreError("the connection was lost")
 
     statements = outbox_dialect(database.table, database.engine.dialect).statements
-    once_after(database.engine, statements.find_parked, fail)
+    once_after(database.engine, statements.find_postponed, fail)
     store = database.store()
     store.store([a_message("dead")])
     store.mark_failed(failed(*store.claim_pending(batch_size=1, lease=A_MINUTE)))
