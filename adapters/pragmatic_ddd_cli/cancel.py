@@ -28,7 +28,7 @@ def cancel(
     message_ids: options.MessageIds = None,
     *,
     subscriber: Annotated[
-        str | None, typer.Option(metavar="NAME", help="Cancel only for this durable subscriber.")
+        str | None, typer.Option(metavar="NAME", help="Cancel only for this subscriber.")
     ] = None,
     group: options.Group = None,
     reason: options.Reason,
@@ -94,7 +94,7 @@ def cancel(
     A failed or interrupted attempt to publish may have reached the broker, or may still finish. The
     command cancels such a job and warns that it may still run.
 
-    --subscriber knows only the other durable subscribers in this database. Cancelling an outbox row
+    --subscriber knows only the other subscribers in this database. Cancelling an outbox row
     also withholds it from all others.
     """
     actor = options.checked_operator(by, reason)

@@ -30,7 +30,7 @@ _ONLY_BROKER = "this command covers only the dead letters on a broker"
 cli = typer.Typer(
     help=(
         "Inspect and redrive the dead letters on a broker.\n\n"
-        "These commands cover only the broker. For the dead letters of the outbox and of durable "
+        "These commands cover only the broker. For the dead letters of the outbox and of "
         "subscribers, use `list --status failed`, `replay` and `skip`. With --app, each command "
         "says how many of those there are, if any.\n\n"
         "They take --app, or `--group "

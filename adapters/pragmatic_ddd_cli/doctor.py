@@ -75,7 +75,7 @@ def doctor(
     a lag or a dead letter, is only a warning. If your processes have their own accounts or
     settings, run it once for each, with its --roles.
 
-    `--skip dead-letters` also omits the dead letters of durable subscribers. `--skip consumer-lag`
+    `--skip dead-letters` also omits the dead letters of subscribers. `--skip consumer-lag`
     also omits their pauses, failures and backlogs, and overdue timers.
     """
     if deploy and strict:

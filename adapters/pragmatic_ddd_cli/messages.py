@@ -40,7 +40,7 @@ _WHERE_TO_FIND = (
 
 
 class Status(enum.StrEnum):
-    """The choices of ``--status``: those of the outbox, and those of a durable subscriber."""
+    """The choices of ``--status``: those of the outbox, and those of a subscriber."""
 
     PENDING = "PENDING"
     PROCESSING = "PROCESSING"
@@ -92,7 +92,7 @@ def list_messages(
 ) -> None:
     """List jobs and events with their outcomes, oldest first.
 
-    It covers the outbox and all durable subscribers, so `--status failed` lists every dead letter
+    It covers the outbox and all subscribers, so `--status failed` lists every dead letter
     in the database. --status and --error select rows: an event can have one in the outbox, and one
     for each subscriber. Without them, the outbox row stands for the whole event. A search that
     includes finished rows may scan the table.
@@ -104,9 +104,9 @@ def list_messages(
 
     Each item of `messages` describes the row, whose `subscriber` and `group` are `null` in the
     outbox. It adds three keys. `outcome` is that of the row's subscriber, or else the outcome over
-    all durable subscribers. `fields` has the event's own fields, or is `null` if the payload is
+    all subscribers. `fields` has the event's own fields, or is `null` if the payload is
     encrypted, erased or no longer kept. `subscribers` has `subscriber`, `group`, `outcome`, `at`,
-    `attempts`, `error`, `reason` and `has_delivery` for each durable subscriber.
+    `attempts`, `error`, `reason` and `has_delivery` for each subscriber.
 
     --unconfirmed selects the messages that wait for the CDC connector. Tables show them as
     `UNCONFIRMED`; in JSON, their `status` is `SENT`, `unconfirmed` is true and `sent_at` is `null`.
@@ -206,7 +206,7 @@ def show(
 ) -> None:
     """Show what has happened to a job or event.
 
-    It prints the outcome of a job or event for each durable subscriber, with what it waits for and
+    It prints the outcome of a job or event for each subscriber, with what it waits for and
     the errors of its last attempts. The outbox row and its aggregate's timeline follow, with
     --context messages on each side. In JSON, `payload` is the stored text, and each item of
     `subscribers` adds `traceback`.

@@ -50,12 +50,12 @@ Table = Annotated[
 ]
 Subscriber = Annotated[
     str | None,
-    typer.Option("--subscriber", metavar="NAME", help="Only this durable subscriber."),
+    typer.Option("--subscriber", metavar="NAME", help="Only this subscriber."),
 ]
 Outbox = Annotated[bool, typer.Option("--outbox", help="Only the outbox, and no subscriber.")]
 Group = Annotated[
     str | None,
-    typer.Option("--group", metavar="NAME", help="The durable subscribers' consumer group."),
+    typer.Option("--group", metavar="NAME", help="The subscribers' consumer group."),
 ]
 Json = Annotated[bool, typer.Option("--json", help="Print the result as JSON.")]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Report what would change, and stop.")]

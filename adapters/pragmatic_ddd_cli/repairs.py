@@ -61,7 +61,7 @@ def replay(
 ) -> int:
     """Requeue dead letters, by id or by filter.
 
-    It takes message ids, filters or --all, and covers the outbox and all durable subscribers. An
+    It takes message ids, filters or --all, and covers the outbox and all subscribers. An
     event that has failed in two subscribers is two dead letters. Messages that fail after it has
     counted are left alone. For the dead letters on a broker, use `dead-letters redrive`.
 
@@ -282,7 +282,7 @@ def skip(
 def _explain(selection: Selection, where: MessageFilter, target: Target, scope: Scope) -> None:
     """Say what the selection lacks, or why it may be empty."""
     if scope.is_denied:
-        print_remark("warning: this user may not read the tables of durable subscribers")
+        print_remark("warning: this user may not read the tables of subscribers")
     if selection.skipped_jobs:
         print_remark(
             f"not included: {counted(selection.skipped_jobs, 'cancelled or skipped job')}; to "

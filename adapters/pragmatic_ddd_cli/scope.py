@@ -51,7 +51,7 @@ def scope_of(
         return Scope(named, DeliverySearch(target.subscribers(named.group), subscriber))
     subscribers = target.subscribers(group)
     if group is not None and not subscribers._known(UNFINISHED):  # noqa: SLF001
-        raise CommandError(f"found no durable subscriber in group {group!r}")
+        raise CommandError(f"found no subscriber in group {group!r}")
     if not target.jobs()._is_denied():  # noqa: SLF001
         return Scope(target.operations, DeliverySearch(subscribers))
     # MySQL also denies access to a table that does not exist, as with an outbox wired by hand.

@@ -67,7 +67,7 @@ def select_by_filter(
     """Select the matching dead letters, or raise ``CommandError`` if some may be hidden."""
     if scope.is_denied:
         raise CommandError(
-            "this user may not read the tables of durable subscribers, so nothing was changed: "
+            "this user may not read the tables of subscribers, so nothing was changed: "
             "grant access to them, or pass --outbox"
         )
     selection = Selection()

@@ -63,7 +63,7 @@ class Console:
             ``HTTPException``. A plain ``def`` runs in a thread.
         allowed_hosts: The host names under which the console may be opened.
         read_only: Whether to hide and reject all actions.
-        subscribers: The durable subscribers, timers and sagas to show. By default, those of
+        subscribers: The subscribers, timers and sagas to show. By default, those of
             the application.
 
     Raises:

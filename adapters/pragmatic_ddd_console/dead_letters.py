@@ -106,7 +106,7 @@ class OutboxSide:
 
 @attrs.frozen
 class SubscriberSide:
-    """The FAILED deliveries of a durable subscriber. The methods block.
+    """The FAILED deliveries of a subscriber. The methods block.
 
     Unless ``only_failed`` is set, ids also select pending and running deliveries.
     """

@@ -41,7 +41,7 @@ _MAX_BLOCKED_PER_SUBSCRIBER = 20
 
 @attrs.frozen
 class OutboxPages:
-    """The pages of one outbox. The first two also show the durable subscribers."""
+    """The pages of one outbox. The first two also show the subscribers."""
 
     operations: OutboxOperations
     workers: Workers

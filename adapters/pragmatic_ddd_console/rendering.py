@@ -115,7 +115,7 @@ class Visit:
 
     @property
     def scope(self) -> dict[str, str]:
-        """The query parameters that name a durable subscriber, on one of its pages."""
+        """The query parameters that name a subscriber, on one of its pages."""
         return {name: self.query(name) for name in _SCOPE} if _is_scoped(self.path) else {}
 
     @property

@@ -1,4 +1,4 @@
-"""The pages of durable subscribers. The query names the subscriber and its consumer group."""
+"""The pages of subscribers. The query names the subscriber and its consumer group."""
 
 import datetime as dt
 import functools

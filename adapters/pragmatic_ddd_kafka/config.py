@@ -322,8 +322,8 @@ def _are_valid(lines: Sequence[str]) -> bool:
 class KafkaConfig(KafkaSecurity):
     """The settings of ``KafkaEventManager``. Their keys are ``kafka.bootstrap-servers`` and so on.
 
-    The settings for consumer threads, retries and delays are for hand-wired subscribers. A durable
-    subscriber's own ``concurrency=``, ``retry=`` and ``delay=`` replace them.
+    The settings for consumer threads, retries and delays are for hand-wired subscribers. In an
+    application, a subscriber's own ``concurrency=``, ``retry=`` and ``delay=`` replace them.
 
     The event manager's ``longest_call``, the maximum duration of one send, is ``send_timeout`` plus
     2 s.

@@ -1,4 +1,4 @@
-"""An event manager that stores events for durable subscribers, without a broker."""
+"""An event manager that stores events for an application's subscribers, without a broker."""
 
 import datetime as dt
 from collections.abc import Callable, Sequence

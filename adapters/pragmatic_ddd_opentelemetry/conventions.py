@@ -30,7 +30,7 @@ def process_span(manager: object, subscriber: str, event: DomainEvent) -> SpanDe
 
 
 def batch_span(manager: object, subscriber: str, events: Sequence[DomainEvent]) -> SpanDescription:
-    """Describe one call of a durable subscriber, with the attributes that its events share."""
+    """Describe one call of an application's subscriber, with the attributes of all its events."""
     source = manager if current_attempt.get().topic else None  # a local job uses no broker
     first, *others = spans = [process_span(source, subscriber, event) for event in events]
     if not others:

@@ -120,7 +120,7 @@ class Tracing:
     def process_span(
         self, manager: IEventManager, subscriber: str, events: Sequence[DomainEvent]
     ) -> AbstractContextManager[None]:
-        """Return a context manager that traces one call of a durable subscriber.
+        """Return a context manager that traces one call of an application's subscriber.
 
         Args:
             manager: The event manager that received the events.

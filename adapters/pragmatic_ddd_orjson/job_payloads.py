@@ -7,7 +7,7 @@ describe neither addition, so they stay equal to those in released lock files.
 
 from contextvars import ContextVar
 
-# A stored format. No field of a model starts with an underscore, and older releases ignore it.
+# A stored format. No field of a model starts with an underscore.
 UNSET = "_unset"
 
 # Set by the serializer, because jobs, events and columns share the cached hooks of nested types.

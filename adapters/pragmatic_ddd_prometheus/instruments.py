@@ -7,9 +7,9 @@
   highest value among those that run in a process. In multiprocess mode, that is the process that
   has measured last.
 - Combine gauges with ``max``, not ``sum``. Each relay measures the whole outbox every 30 s, and
-  each durable consumer its group, sagas and timers every 10 s. Both do so less often if that is
-  slow. All roles report timers. Gauges freeze in a database outage and vanish with their processes,
-  so also alert on ``up``.
+  each worker its group, sagas and timers every 10 s. Both do so less often if that is slow. All
+  roles report timers. Gauges freeze in a database outage and vanish with their processes, so also
+  alert on ``up``.
 - A custom store must set ``ClaimedMessage.stored_at`` to report the latency.
 - Change data capture reports no sends or latency. Its lag includes up to a second between
   confirmations, and without read-back also ``offset.flush.interval.ms``.
@@ -121,8 +121,8 @@ class Instruments:
         self.stalled = counter(
             "consumer_stalled_seconds",
             "Time during which at least one message of a consumer was held up. The reason is "
-            "retry (of a hand-wired subscriber), slow_handler or database. For durable "
-            "subscribers, storing and handling each count an outage.",
+            "retry (of a hand-wired subscriber), slow_handler or database. In an "
+            "application, storing and handling each count an outage.",
             ["group", "reason"],
         )
         self._handler_duration = Histogram(

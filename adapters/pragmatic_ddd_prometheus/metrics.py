@@ -160,7 +160,7 @@ class PrometheusMetrics(IEventMetrics):
         self._instruments.throttled.labels(subscriber).inc(seconds)
 
     def subscriber_backlogs(self, group: str, backlogs: Sequence[SubscriberBacklog]) -> None:
-        """Record the backlogs of all durable subscribers of a group."""
+        """Record the backlogs of all subscribers of a group."""
         self._instruments.subscriber_gauges.record(self._outbox, group, backlogs, self._combined)
 
     def timer_fired(self, kind: TimerKind, event_type: str, lateness: dt.timedelta) -> None:

@@ -215,7 +215,7 @@ class _Broker:
 
 
 class BrokerAdapterContract(EventManagerContract, BrokerContract, BrokerEngineContract):
-    """Tests order, redelivery, dead letters, outages, durable subscribers and binary payloads.
+    """Tests order, redelivery, dead letters, outages, an application and binary payloads.
 
     Provide the fixture ``adapter``. Each test creates topics and groups with new names, and does
     not delete them. Set ``error_of_missing_topic = None`` if a send creates its topic, and
@@ -390,7 +390,7 @@ def _service(
     desk: ParcelDesk,
     folder: Path,
 ) -> Iterator[Application[Any]]:
-    """Run a service whose durable subscriber is the desk."""
+    """Run a service whose subscriber is the desk."""
     router = Router()
 
     @router.subscriber("desk", topic=broker.topic)

@@ -72,8 +72,8 @@ def _age_or_off(config: object, attribute: "attrs.Attribute[Any]", value: object
 class RedisConfig:
     """The settings of ``RedisStreamsEventManager``. Their keys are ``redis.url`` and so on.
 
-    The retry and delay settings are for hand-wired subscribers. A durable subscriber's own
-    ``retry=`` and ``delay=`` replace them.
+    The retry and delay settings are for hand-wired subscribers. In an application, a subscriber's
+    own ``retry=`` and ``delay=`` replace them.
 
     The event manager's ``longest_call``, the maximum duration of one send, is three times
     ``send_timeout``, or five times with TLS.

@@ -60,7 +60,7 @@ def is_content_type(text: str) -> bool:
 def content_type_of(serializer: object) -> str | None:
     """Return the content type that a serializer declares, if any.
 
-    A released serializer may use the attribute for something else, so another value is ignored.
+    A custom serializer may use the attribute for something else, so another value is ignored.
     """
     declared = getattr(serializer, "content_type", None)
     if isinstance(declared, str):

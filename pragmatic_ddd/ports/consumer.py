@@ -135,7 +135,7 @@ class InboundMessage[RawT]:
 
 
 class IIntake(Protocol):
-    """Takes received events in place of the subscribers, which are durable. Thread-safe.
+    """Stores received events for the subscribers. Thread-safe.
 
     Both methods raise ``InboxUnavailableError`` if the database fails.
     """

@@ -44,7 +44,7 @@ class IEventMetrics(Protocol):
     - ``consumer_stalled(group: str, reason: StallReason, seconds: float)`` adds time during which
       at least one message of a broker consumer was held up.
     - ``subscriber_backlogs(group: str, backlogs: Sequence[SubscriberBacklog])`` records a periodic
-      measurement of all durable subscribers of a group. Each application calls it from one thread
+      measurement of all subscribers of a group. Each application calls it from one thread
       of its own, which ends at its shutdown.
     - ``subscriber_call_timed(subscriber: str, duration: timedelta, latencies: list[timedelta])``
       records one call of a handler. ``latencies`` has the time since each of its events was raised

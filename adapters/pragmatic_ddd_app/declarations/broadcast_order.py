@@ -8,7 +8,7 @@ from pragmatic_ddd_app.declarations.subscription import Subscription, subscribed
 
 
 def broadcast_problems(durable: Sequence[Subscription]) -> Iterator[Problem]:
-    """Check the durable subscribers whose handlers are a ``BroadcastSubscriber``."""
+    """Check the subscribers whose handlers are a ``BroadcastSubscriber``."""
     senders: dict[tuple[str, str], list[Subscription]] = {}
     for subscription in durable:
         handler = subscription.handler

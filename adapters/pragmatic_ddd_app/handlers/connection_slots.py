@@ -69,7 +69,7 @@ class ConnectionSlots:
         if self._wanted <= self._limit:
             return None
         problem = (
-            f"durable subscribers may run {self._wanted} handlers with a session, but with a pool "
+            f"subscribers may run {self._wanted} handlers with a session, but with a pool "
             f"of {self._capacity} connection(s), only {self._limit} can hold one at a time"
         )
         share = self._share

@@ -1,4 +1,4 @@
-"""Measures the calls of a durable handler, for metrics that record their times."""
+"""Measures the calls of a handler, for metrics that record their times."""
 
 import time
 from collections.abc import Callable, Sequence

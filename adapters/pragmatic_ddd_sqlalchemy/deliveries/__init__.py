@@ -1,1 +1,1 @@
-"""Stores, claims and completes the deliveries of durable subscribers."""
+"""Stores, claims and completes the deliveries of subscribers."""

@@ -1,9 +1,9 @@
 """The rate limit table, which holds each subscriber's last booked turn, and the table of bursts.
 
 The first holds neither the limit nor the next turn, so a changed limit applies at once. Every
-booking locks and advances its row, in any release. A limit with a burst also writes its schedules
-to the second table. They are void once their even turn differs from the last booked one, because a
-process without a burst has then booked.
+booking locks and advances its row. A limit with a burst also writes its schedules to the second
+table. They are void once their even turn differs from the last booked one, because a process
+without a burst has then booked.
 """
 
 import datetime as dt

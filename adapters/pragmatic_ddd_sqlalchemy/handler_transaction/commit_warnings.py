@@ -38,7 +38,7 @@ class CommitWarnings:
             with watchdog().watching(_SLOW_SECONDS, self._warn_of_slow_handler):
                 yield
         except Exception as error:
-            if call is None:  # a durable subscriber reports this with the failure
+            if call is None:  # the scheduler reports this with the failure
                 _misuse.always("commit-in-handler").warn(
                     "subscriber %r has failed; %s", self.subscriber, UNDONE_COMMIT
                 )

@@ -1,4 +1,4 @@
-"""Searches the deliveries of all durable subscribers at once."""
+"""Searches the deliveries of all subscribers at once."""
 
 import itertools
 from collections.abc import Collection, Iterable, Mapping
@@ -25,7 +25,7 @@ _IDS_PER_STATEMENT = 500
 
 
 class Owner(NamedTuple):
-    """A durable subscriber."""
+    """A subscriber."""
 
     group: str
     name: str

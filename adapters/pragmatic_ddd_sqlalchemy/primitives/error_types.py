@@ -15,7 +15,7 @@ from pragmatic_ddd.errors import (
     OutboxStoreError,
 )
 
-# Pickles, spans and tracebacks name a class by its module, which has been released.
+# Pickles, spans and tracebacks name a class by its module, which must be the public one.
 _MODULE = "pragmatic_ddd_sqlalchemy.errors"
 _MESSAGE = "_pragmatic_ddd_message"
 

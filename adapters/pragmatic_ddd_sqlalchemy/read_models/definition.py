@@ -21,7 +21,7 @@ class ReadModel:
         tables: The tables that its handlers write.
         outbox: The outbox table.
         archive: Its archive.
-        durable: The tables of durable subscribers.
+        durable: The tables of subscribers.
         states: The table of read models.
         check_declaration: Repeats the application's checks with a connection, which can resolve
             an omitted schema. It raises ``SubscriptionError``.

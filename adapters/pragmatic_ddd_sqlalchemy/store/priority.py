@@ -3,8 +3,7 @@
 Relays claim the row with the earliest due time. A row of a large commit is due when it is created,
 and the due time of any other row is backdated by five minutes. So a small commit passes the large
 commits of the last five minutes, small commits stay oldest first, and no later commit passes a
-large one that has waited that long. Relays of any release follow this order. Claims still verify
-the order within each aggregate.
+large one that has waited that long. Claims still verify the order within each aggregate.
 
 A row that is released, replayed or woken is backdated at once. A retry or a lease cannot be,
 because it would end early. Claims backdate them after they have become due.

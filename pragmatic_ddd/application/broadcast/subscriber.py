@@ -5,7 +5,8 @@ For example::
     events.register_subscriber("broadcast-orders", OrderPaid, BroadcastSubscriber(...))
 
 With an outbox, the message has the same delivery guarantee as the event: it is retried until the
-broker acknowledges it. Durable broadcasts of one aggregate stay in order only under one name.
+broker acknowledges it. In an application, the broadcasts of one aggregate stay in order only under
+one name.
 """
 
 import json

@@ -26,7 +26,7 @@ class BrokerAdapterConfig:
         consumer_group: The consumer group. The application's ``group=`` overrides it. If neither
             is set, it is the setting ``<config_prefix>.consumer-group``, or the service's name.
         max_attempts: The number of attempts after which the consumer dead-letters a message.
-            Durable subscribers have their own limit.
+            An application's subscribers have their own limit.
         retry_backoff_base: The backoff before the second of those attempts. It doubles after each
             failure, up to 30 seconds.
         shutdown_timeout: How long a shutdown waits for the messages that are being handled.

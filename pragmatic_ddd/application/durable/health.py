@@ -1,4 +1,4 @@
-"""Whether the durable subscribers of a process are live and ready, and what delays them."""
+"""Whether the subscribers of a process are live and ready, and what delays them."""
 
 import datetime as dt
 import time

@@ -1,7 +1,7 @@
 """Finds the topic keys of the Java framework, which name an event by its Java class.
 
-They are reported and not read: events are routed by their stable name, and reading a key that
-earlier releases ignored would move events to a topic that running consumers do not read.
+They are reported and not read: events are routed by their stable name, and following such a key
+would move events to a topic that running consumers do not read.
 """
 
 import re

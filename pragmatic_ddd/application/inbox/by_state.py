@@ -128,8 +128,7 @@ def once_by_state[AggregateT: AggregateRoot, EventT: DomainEvent](
 ) -> StateSubscriber[EventT, AggregateT]:
     """Return a subscriber that applies each event to an aggregate once.
 
-    ``Application.service`` replaces it, because durable subscribers drop duplicates
-    themselves. It keeps working, but gets no new features.
+    ``Application.service`` does not need it, because its subscribers drop duplicates themselves.
 
     Register the result with its event type, as in
     ``app.subscriber("payments", event_type=PaymentReceived)(record_payment)``. This example calls

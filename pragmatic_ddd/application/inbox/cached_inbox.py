@@ -24,8 +24,7 @@ _logger = get_logger(__name__)
 class CachedInbox[WorkT]:
     """Checks a cache before an inbox. Cache failures are logged, not raised.
 
-    ``Application.service`` replaces it, because durable subscribers drop duplicates
-    themselves. It keeps working, but gets no new features.
+    ``Application.service`` does not need it, because its subscribers drop duplicates themselves.
 
     If the database loses commits, for example in a restore or a failover, the cache still reports
     those events as handled. Switch to a new cache namespace in that case.

@@ -82,7 +82,7 @@ def publish(first):
 
 
 def consume(count):
-    """The consumer is wired by hand, because a durable subscriber would hide duplicates."""
+    """The consumer is wired by hand, because an application's subscriber would hide duplicates."""
     events = create_event_manager()
     events.register_subscriber("remember", OrderPaid, remember)
     with events, arrival:

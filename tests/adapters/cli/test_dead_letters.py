@@ -33,7 +33,7 @@ class Paid(DomainEvent, name="shop.order.paid"):
 def shop(tmp_path, topic, group, monkeypatch):
     """A running service, importable as ``shop:app``, whose group has three dead letters.
 
-    A hand-wired consumer leaves them, because a durable subscriber's stay in the database.
+    A hand-wired consumer leaves them, because an application's stay in the database.
     """
     url = "redis://{}:{}/0".format(*server_address())
     engine = sa.create_engine(f"sqlite:///{tmp_path}/shop.db")

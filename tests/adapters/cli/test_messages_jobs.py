@@ -124,7 +124,7 @@ def test_a_subscribers_rows_are_listed_and_shown_without_the_outbox(run, receipt
 @on_postgresql
 def test_a_user_who_may_read_only_the_outbox_is_warned(run, receipts):
     job_id = receipts.enqueue(SendReceipt(order_id=7))
-    warning = "warning: this user may not read the tables of durable subscribers"
+    warning = "warning: this user may not read the tables of subscribers"
 
     with user_with(receipts.app.engine, "SELECT ON outbox_message") as url:
         for command in (f"show {job_id}", "show unknown", "list", "list --field order_id=8"):

@@ -264,7 +264,7 @@ def test_dead_letters_counts_those_that_it_does_not_cover(run):
 
 
 def test_a_group_without_subscribers_is_named_in_the_list_of_an_id(run):
-    run("list --aggregate a --group typo").assert_error(1, "no durable subscriber in group")
+    run("list --aggregate a --group typo").assert_error(1, "no subscriber in group")
 
 
 def test_conflicting_options_are_named(run):
@@ -287,5 +287,5 @@ def test_replay_all_does_not_succeed_while_dead_letters_may_be_hidden(run, shop)
             assert run(f"list {options} --json --database", url).json["is_partial"]
         assert not run("list --outbox --json --database", url).json["is_partial"]
         assert "may not read" in run("replay o-1 --dry-run --database", url).err
-        record_group(shop, None)  # an outbox that is wired by hand has no durable subscribers
+        record_group(shop, None)  # an outbox that is wired by hand has no subscribers
         assert run("replay --all --yes --json --database", url).json["changed"] == 1

@@ -1,4 +1,4 @@
-"""The command line and ``doctor`` for durable subscribers."""
+"""The command line and ``doctor`` for subscribers."""
 
 import secrets
 import subprocess
@@ -144,9 +144,9 @@ def test_lookup_and_removal_do_not_rescan_the_backlog(shop, monkeypatch):
 
 
 def test_invalid_arguments_are_named(run, shop):
-    run("list --subscriber shp").assert_error(1, "no durable subscriber 'shp'; it has ship")
+    run("list --subscriber shp").assert_error(1, "no subscriber 'shp'; it has ship")
     run("list --subscriber ship --status sent").assert_error(2, "got SENT")
-    run("replay --all --group other").assert_error(1, "no durable subscriber in group 'other'")
+    run("replay --all --group other").assert_error(1, "no subscriber in group 'other'")
     run("replay --all --subscriber ship --out-of-order").assert_error(2, "is permanent")
     run("subscribers remove ship --event-type stp").assert_error(1, "it subscribes to step")
     run("subscribers remove ship --event-type", "").assert_error(2, "non-empty")

@@ -1,4 +1,4 @@
-"""The console's pages for durable subscribers."""
+"""The console's pages for subscribers."""
 
 from pragmatic_ddd_sqlalchemy.operations import SubscriberOperations
 from tests.adapters.cli.test_status_missing_worker import miss_heartbeats, store_unsent

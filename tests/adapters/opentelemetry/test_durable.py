@@ -1,4 +1,4 @@
-"""The process spans of durable subscribers."""
+"""The process spans of subscribers."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""The ``outbox_tester`` fixture with durable subscribers."""
+"""The ``outbox_tester`` fixture with subscribers."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""Receiving for durable subscribers."""
+"""Receiving for an application's subscribers."""
 
 import pytest
 import sqlalchemy as sa

@@ -125,7 +125,7 @@ def test_the_console_shows_the_outbox_if_the_durable_tables_are_unreadable(owner
     visitor = visitor_of(store, subscribers=SubscriberOperations(store))
 
     for path in ("/", "/failed"):
-        assert "may not read the tables of durable subscribers" in visitor.get(path).text
+        assert "may not read the tables of subscribers" in visitor.get(path).text
     for path in ("/blocked", "/messages?outcome=failed", "/messages?q=order_id=1"):
         assert visitor.get(path).is_success
     assert "Published" in visitor.click(visitor.get("/messages"), "shop.order.paid").text

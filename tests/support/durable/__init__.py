@@ -1,1 +1,1 @@
-"""A service with durable subscribers, timers and a saga, and its fixtures."""
+"""A service with subscribers, timers and a saga, and its fixtures."""

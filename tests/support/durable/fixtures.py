@@ -1,4 +1,4 @@
-"""Fixtures for the tests of durable subscribers, timers and sagas."""
+"""Fixtures for the tests of subscribers, timers and sagas."""
 
 import contextlib
 import shutil

@@ -53,7 +53,7 @@ class MySqlCatalog(ICatalog):
         version = (dialect.server_version_info or ())[:3]
         if version in _WITHOUT_DELIVERIES:
             yield Problem(
-                "durable subscribers, including those of jobs and cron, require MySQL 8.0.21 or "
+                "subscribers, including those of jobs and cron, require MySQL 8.0.21 or "
                 f"newer, got {'.'.join(map(str, version))}, on which they would never run",
                 "upgrade the server",
             )

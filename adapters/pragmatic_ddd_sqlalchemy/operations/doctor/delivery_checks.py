@@ -1,4 +1,4 @@
-"""The ``deliveries`` check of ``doctor``: what keeps durable subscribers from their events."""
+"""The ``deliveries`` check of ``doctor``: what keeps subscribers from their events."""
 
 import datetime as dt
 import shlex

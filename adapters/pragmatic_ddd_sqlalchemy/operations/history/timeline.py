@@ -36,7 +36,7 @@ _EventKey = tuple[str, str]
 
 @attrs.frozen(kw_only=True)
 class TimelineDelivery:
-    """What one durable subscriber did with an event; see ``DeliveryEntry``.
+    """What one subscriber did with an event; see ``DeliveryEntry``.
 
     Attributes:
         ignored: Why a saga has ignored the event, if it is DONE without an effect.

@@ -179,7 +179,7 @@ class JobOperations:
         own = {name for _, name in self._read(read)}
         if not own:
             raise SubscriptionError(
-                f"no durable subscriber is registered for {job_class.event_type}, so the job would "
+                f"no subscriber is registered for {job_class.event_type}, so the job would "
                 "be dropped: start a worker that declares one"
             )
         return sorted(own.union(declarations.subscribers_of(job_class)))

@@ -302,7 +302,7 @@ def _view(
     names: DeclaredNames,
 ) -> JobView:
     states: list[SubscriberOutcome | _Publication] = [*subscribers]
-    # A row can fail in the outbox after the durable subscribers have stored it.
+    # A row can fail in the outbox after the subscribers have stored it.
     has_failed = publication and publication.outcome in (Outcome.FAILED, Outcome.RETRYING)
     # A timeout can be cancelled after it has fired.
     if publication and (not states or has_failed or publication.is_cancelled_timer):

@@ -33,7 +33,7 @@ class JobDeclarations:
     Attributes:
         encoding: Reads and writes payloads, which may be encrypted.
         event_classes: The classes of its jobs and of its domain events.
-        subscribers_of: Returns the names of all declared subscribers of a class, durable or not.
+        subscribers_of: Returns the names of all declared subscribers of a class.
         is_latest_only: Returns whether a job is a cron tick, or a subscriber has ``latest_only``.
     """
 

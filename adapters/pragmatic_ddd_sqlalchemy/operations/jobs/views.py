@@ -34,7 +34,7 @@ class Outcome(enum.StrEnum):
 
 @attrs.frozen(kw_only=True)
 class SubscriberOutcome:
-    """The state of a job or event for one durable subscriber.
+    """The state of a job or event for one subscriber.
 
     Attributes:
         subscriber: The subscriber's name.
@@ -62,7 +62,7 @@ class SubscriberOutcome:
 
 @attrs.frozen(kw_only=True)
 class JobView:
-    """A job or event, with its outcome for each durable subscriber.
+    """A job or event, with its outcome for each subscriber.
 
     Attributes:
         message_id: Its id.

@@ -1,8 +1,8 @@
 """Records where a subscriber's work has gone, so that the previous release does not start.
 
 It would register the old name again, and handle new events ahead of the backlog. The records are
-rows of the timers table, which every durable process can read, so they need no migration. They
-never fire, and belong to no outbox::
+rows of the timers table, which every application can read. They never fire, and belong to no
+outbox::
 
     owner_key                       a hash of the former group
     name                            the former subscriber name

@@ -1,1 +1,1 @@
-"""Durable subscribers while their processes crash, freeze, lose the database or are replaced."""
+"""Subscribers while their processes crash, freeze, lose the database or are replaced."""

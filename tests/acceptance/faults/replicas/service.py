@@ -1,4 +1,4 @@
-"""The service: orders that number their events, and a durable subscriber that lists them."""
+"""The service: orders that number their events, and a subscriber that lists them."""
 
 import itertools
 import logging

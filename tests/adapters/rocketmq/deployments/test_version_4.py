@@ -1,4 +1,4 @@
-"""From an aggregate to a durable subscriber on RocketMQ 4.9."""
+"""From an aggregate to a subscriber on RocketMQ 4.9."""
 
 import pytest
 import sqlalchemy as sa
@@ -40,7 +40,7 @@ def group(tmp_path):
 
 @pytest.fixture
 def receivers(monkeypatch):
-    """The sources that have stored events. Any member may then run the durable subscriber."""
+    """The sources that have stored events. Any member may then run the subscriber."""
     sources = set()
     acknowledge = PullSource.acknowledge
 

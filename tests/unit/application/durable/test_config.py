@@ -1,4 +1,4 @@
-"""The settings of durable subscribers, and their retry policy."""
+"""The settings of subscribers, and their retry policy."""
 
 import datetime as dt
 

@@ -1,4 +1,4 @@
-"""The background work of durable subscribers: heartbeats, stalls, backlogs and the purge."""
+"""The background work of subscribers: heartbeats, stalls, backlogs and the purge."""
 
 import datetime as dt
 import logging

@@ -355,7 +355,7 @@ def test_a_merge_does_not_drop_a_different_event_with_the_same_id(store_of, rele
     [
         ("old new", RENAME, "no longer 'old'"),
         ("mail", RENAME, "declares mail"),
-        ("new", "rename odl new", "no durable subscriber 'odl'; it has old"),
+        ("new", "rename odl new", "no subscriber 'odl'; it has old"),
         ("new", "rename old new", "not confirmed"),
         ("old", f"move --from-group {GROUP}", "is still"),
         ("old", "move --from-group typo", "no group 'typo'"),
