@@ -23,9 +23,7 @@ from pragmatic_ddd_cli.terminal import (
 )
 from pragmatic_ddd_sqlalchemy.operations import DeliveryOperations, MessageFilter
 
-cli = typer.Typer(
-    help="Pause, resume, rename or remove subscribers.", rich_markup_mode=None
-)
+cli = typer.Typer(help="Pause, resume, rename or remove subscribers.", rich_markup_mode=None)
 
 Name = Annotated[str, typer.Argument(metavar="NAME")]
 

@@ -20,7 +20,7 @@ _STORE_POINTS = [f"{when} {verb}" for verb in _VERBS for when in ("before", "aft
 _OFTEN = [f"{when} {verb}" for verb in _VERBS[2:5] for when in ("before", "before", "after")]
 _POINTS = (*_STORE_POINTS, "reserved", "stored", "committed", "before send", "send", "after send")
 
-# A moment, a claim's pause, a backoff, more than grace, more than a lease, more than a postponement.
+# A moment, a claim's pause, a backoff, more than grace, more than a lease, more than an hour.
 _TIMES = tuple(dt.timedelta(seconds=seconds) for seconds in (0.01, 0.4, 3, 21, 33, 65, 4000))
 _STEPS_BACK = (dt.timedelta(seconds=7), dt.timedelta(hours=1), dt.timedelta(days=30))
 

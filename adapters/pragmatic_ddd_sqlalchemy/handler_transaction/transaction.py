@@ -58,7 +58,10 @@ from pragmatic_ddd_sqlalchemy.errors import (
     is_too_many_connections,
     translated,
 )
-from pragmatic_ddd_sqlalchemy.handler_transaction.abandonment import HeldConnection, detached_on_abandon
+from pragmatic_ddd_sqlalchemy.handler_transaction.abandonment import (
+    HeldConnection,
+    detached_on_abandon,
+)
 from pragmatic_ddd_sqlalchemy.handler_transaction.commit_savepoints import (
     ALLOW_COMMIT,
     ALLOW_COMMIT_ADVICE,
@@ -67,7 +70,11 @@ from pragmatic_ddd_sqlalchemy.handler_transaction.commit_savepoints import (
 )
 from pragmatic_ddd_sqlalchemy.handler_transaction.connection_checks import add_checks, remove_checks
 from pragmatic_ddd_sqlalchemy.handler_transaction.first_use import on_first_use
-from pragmatic_ddd_sqlalchemy.handler_transaction.outages import FailedConnects, OutageClassifier, unavailable
+from pragmatic_ddd_sqlalchemy.handler_transaction.outages import (
+    FailedConnects,
+    OutageClassifier,
+    unavailable,
+)
 from pragmatic_ddd_sqlalchemy.handler_transaction.schema_maps import accepting_schema_map
 from pragmatic_ddd_sqlalchemy.handler_transaction.transaction_watch import Step, TransactionWatch
 from pragmatic_ddd_sqlalchemy.instrumentation.listeners import (

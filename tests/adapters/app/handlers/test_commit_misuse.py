@@ -119,7 +119,9 @@ def test_an_undone_commit_is_logged_by_a_running_application(app, caplog):
 
 
 def test_a_handler_that_continues_is_reported_while_it_runs(app, database, caplog, monkeypatch):
-    monkeypatch.setattr("pragmatic_ddd_sqlalchemy.handler_transaction.commit_warnings._SLOW_SECONDS", 0.01)
+    monkeypatch.setattr(
+        "pragmatic_ddd_sqlalchemy.handler_transaction.commit_warnings._SLOW_SECONDS", 0.01
+    )
 
     @app.subscriber("notes", allow_commit=True, retry=ONCE)
     def write(event: Step, session: orm.Session):

@@ -21,7 +21,9 @@ def test_a_slow_call_that_outlasts_the_limit_stores_its_name(
     database, monkeypatch, next_use, outages
 ):
     # The first failures count as outages, and the later ones keep SQLAlchemy's own error.
-    monkeypatch.setattr("pragmatic_ddd_sqlalchemy.handler_transaction.outages._MAX_OUTAGES_PER_EVENT", outages)
+    monkeypatch.setattr(
+        "pragmatic_ddd_sqlalchemy.handler_transaction.outages._MAX_OUTAGES_PER_EVENT", outages
+    )
     url = database.url.set(drivername="postgresql+asyncpg")
     app = an_app(create_async_engine(url, poolclass=sa.NullPool))
 

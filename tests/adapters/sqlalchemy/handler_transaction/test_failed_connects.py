@@ -12,7 +12,10 @@ from sqlalchemy import orm
 from pragmatic_ddd.errors import InboxUnavailableError
 from pragmatic_ddd_sqlalchemy.connections import timeouts
 from pragmatic_ddd_sqlalchemy.handler_transaction import outages
-from pragmatic_ddd_sqlalchemy.handler_transaction.transaction import CONNECTION_SLOT, HandlerTransactions
+from pragmatic_ddd_sqlalchemy.handler_transaction.transaction import (
+    CONNECTION_SLOT,
+    HandlerTransactions,
+)
 from tests.support.durable.fixtures import database, database_named, new_engine
 from tests.support.durable.service import (
     TABLES,
