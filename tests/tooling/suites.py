@@ -36,12 +36,12 @@ _SQLALCHEMY = "tests/adapters/sqlalchemy"
 # In starting order, long suites first. A suite leaves out the folders within its own that another
 # suite lists, so "other" runs everything that is not listed.
 _SUITES = {
+    "app": (_WAITING, ["tests/adapters/app"]),
     "sqlalchemy": (_BUSY, [_SQLALCHEMY]),
     "rocketmq_grpc": (_WAITING, ["tests/adapters/rocketmq_grpc"]),
-    "rocketmq": (_WAITING, ["tests/adapters/rocketmq"]),
     "kafka": (_WAITING, ["tests/adapters/kafka"]),
     "other": (_WAITING, ["tests"]),
-    "app": (_WAITING, ["tests/adapters/app"]),
+    "rocketmq": (_WAITING, ["tests/adapters/rocketmq"]),
     "durable": (
         _WAITING,
         [f"{_SQLALCHEMY}/{name}" for name in ("deliveries", "backends", "timers", "sagas")],
@@ -49,13 +49,13 @@ _SUITES = {
     # One suite, because these use fixed topic and queue names.
     "docs_examples": (_BUSY, ["tests/docs", "tests/examples"]),
     "operations": (_WAITING, [f"{_SQLALCHEMY}/operations", f"{_SQLALCHEMY}/read_models"]),
+    "compat": (_WAITING, ["tests/compat"]),
     "rabbitmq": (_WAITING, ["tests/adapters/rabbitmq"]),
     "redis": (_WAITING, ["tests/adapters/redis"]),
     "model_wheel": (_BUSY, ["tests/model", "tests/wheel"]),
     "acceptance": (_BUSY, ["tests/acceptance"]),
     "contracts": (_BUSY, ["tests/contracts"]),
     "unit": (_WAITING, ["tests/unit"]),
-    "compat": (_WAITING, ["tests/compat"]),
 }
 _PHASES = {"serverless": "not needs_server", "server": "needs_server"}
 # PyMySQL parses the system's CA bundle for every connection, which takes 30 ms of CPU time. The
