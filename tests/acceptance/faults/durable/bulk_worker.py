@@ -68,8 +68,12 @@ class BulkWorker(Worker):
 
     def _application(self) -> Application[Any]:
         url = sa.make_url(self.database_url)
+        # At MariaDB's default level, a handler's transaction leaves all its jobs to the sender.
+        is_sqlite = url.get_backend_name() == "sqlite"
+        options = {} if is_sqlite else {"isolation_level": "READ COMMITTED"}
+        create = create_async_engine if self.is_async else sa.create_engine
         app = self.new_application(
-            create_async_engine(async_url(url)) if self.is_async else sa.create_engine(url),
+            create(async_url(url) if self.is_async else url, **options),
             events=[shop.Changed, shop.Invoiced, SendMail],
             roles=self.roles,
             settings=_SETTINGS,
