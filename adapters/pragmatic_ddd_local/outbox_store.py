@@ -111,7 +111,7 @@ class InMemoryOutboxStore:
         with self.transactions.lock:
             return sum(self._fail(failure, OutboxStatus.FAILED) for failure in failed)
 
-    def tidy(self) -> int:
+    def reschedule(self) -> int:
         with self.transactions.lock:
             now = self.clock.now()
             return _reschedule_stranded(self._rows, now, self._horizon) + _postpone_blocked(

@@ -270,7 +270,7 @@ class IOutboxStore(IOutboxOperations, Protocol):
         """
 
     @abstractmethod
-    def tidy(self) -> int:
+    def reschedule(self) -> int:
         """Reschedule blocked rows so that claims need not scan them, and correct future times.
 
         A due message behind a FAILED one is postponed by the time it has already waited, up to an

@@ -36,7 +36,7 @@ def run(*, quick: bool) -> Findings:
 def relay_drains(database: BenchDatabase, metrics: IEventMetrics | None = None) -> _Loop:
     """Return what drains a number of rows as a service does, and says how long it took.
 
-    A relay that runs does everything that it always does: it tidies and measures the backlog,
+    A relay that runs does everything that it always does: it reschedules and measures the backlog,
     too. It is asked to stop with the last message, and returns once all are marked.
     """
     store = database.store()

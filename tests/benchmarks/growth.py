@@ -129,7 +129,7 @@ def _postpone_what_is_met(database: BenchDatabase, sizes: Sizes) -> float:
     refill(database, stuck, waiting, Rows(count=sizes.backlog))
     seconds = relay_drains(database)(sizes.backlog)
     database.check_all_sent(but=_STUCK + sizes.postponed)
-    while database.store().tidy():
+    while database.store().reschedule():
         pass
     return seconds
 

@@ -37,10 +37,10 @@ class Broker:
     """A broker whose outcomes are scripted per aggregate.
 
     Attributes:
-        is_away: Whether it cannot be reached at all.
+        is_unavailable: Whether it cannot be reached at all.
     """
 
-    is_away: bool = attrs.field(default=False, init=False)
+    is_unavailable: bool = attrs.field(default=False, init=False)
     _script: list[tuple[str, Fate]] = attrs.field(factory=list, init=False)
     _numbers: "itertools.count[int]" = attrs.field(factory=lambda: itertools.count(1), init=False)
 
@@ -49,11 +49,11 @@ class Broker:
         self._script.append((aggregate, fate))
 
     def heal(self) -> None:
-        self.is_away = False
+        self.is_unavailable = False
         self._script.clear()
 
     def fate_of(self, message: OutboxMessage) -> Fate:
-        if self.is_away:
+        if self.is_unavailable:
             return Fate.AWAY
         for place, (aggregate, fate) in enumerate(self._script):
             if aggregate == message.aggregate_id:

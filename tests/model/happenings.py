@@ -50,7 +50,7 @@ EVERYDAY: dict[str, Choice] = {
     "work": (4, _one_of(_PLACES, _STEPS)),
     "pass_time": (4, _one_of(_TIMES)),
     "let_go": (1, st.just(())),
-    "tidy": (1, st.just(())),
+    "reschedule": (1, st.just(())),
     "decide": (2, _one_of(range(4), (True, False))),
 }
 TROUBLES: dict[str, Choice] = {

@@ -158,7 +158,7 @@ class OutboxMachine(RuleBasedStateMachine):
 
     def outage(self) -> None:
         """Begin an outage of the broker, or end it."""
-        self.world.broker.is_away = not self.world.broker.is_away
+        self.world.broker.is_unavailable = not self.world.broker.is_unavailable
 
     def let_go(self) -> None:
         """Resume the sends that are hanging in the broker."""
@@ -218,8 +218,8 @@ class OutboxMachine(RuleBasedStateMachine):
         if skipped:
             self._replay(skipped[number % len(skipped)], out_of_order=True)
 
-    def tidy(self) -> None:
-        self.world.outbox.store.tidy()
+    def reschedule(self) -> None:
+        self.world.outbox.store.reschedule()
 
     def purge(self, older_than: dt.timedelta) -> None:
         before = self.world.outbox.rows()
@@ -259,7 +259,7 @@ class OutboxMachine(RuleBasedStateMachine):
             self.let_go()
             for process in self.processes:
                 self._run(process.tasks)
-                process.relay.store.tidy()
+                process.relay.store.reschedule()
                 for _ in range(len(self.world.history.committed) + 1):
                     self._run(process.begin_round())
             self._check()

@@ -164,8 +164,8 @@ class WatchedStore(IOutboxStore):
             expect,
         )
 
-    def tidy(self) -> int:
-        return self.outbox.store.tidy()
+    def reschedule(self) -> int:
+        return self.outbox.store.reschedule()
 
     def next_due_in(self) -> dt.timedelta | None:
         return self.outbox.store.next_due_in()

@@ -70,7 +70,7 @@ class SubscriberOutcome:
 
 
 @attrs.define
-class Course:
+class DispatchProgress:
     """The progress of one event through its subscribers. Thread-safe."""
 
     _waiting: dict[str, Subscriber]
@@ -166,19 +166,21 @@ class Dispatcher:
 
     def begin(
         self, event: DomainEvent, *, subscriber: str | None = None, only_this: bool = False
-    ) -> Course:
-        """Return a ``Course`` with the subscribers to call for an event.
+    ) -> DispatchProgress:
+        """Return a ``DispatchProgress`` with the subscribers to call for an event.
 
         Raises:
             SubscriptionError: There is no such subscriber.
         """
         found = self.registry.of(event.event_type)
         if subscriber is None:
-            return Course(found)
+            return DispatchProgress(found)
         codes = {self.registry.one(event.event_type, subscriber).code}
         if not only_this:
             codes |= self.registry.followers(event.event_type, subscriber)
-        return Course({code: candidate for code, candidate in found.items() if code in codes})
+        return DispatchProgress(
+            {code: candidate for code, candidate in found.items() if code in codes}
+        )
 
     def call(
         self,

@@ -23,7 +23,7 @@ from pragmatic_ddd.testing.outbox_store.claims import (
 from pragmatic_ddd.testing.outbox_store.maintenance import (
     DeadLetterContract,
     OperatingContract,
-    TidyingContract,
+    ReschedulingContract,
 )
 from pragmatic_ddd.testing.outbox_store.storing import SettlingContract, StoringContract
 
@@ -34,9 +34,9 @@ __all__ = [
     "OperatingContract",
     "OrderingContract",
     "OutboxStoreContract",
+    "ReschedulingContract",
     "SettlingContract",
     "StoringContract",
-    "TidyingContract",
 ]
 
 
@@ -46,7 +46,7 @@ class OutboxStoreContract(
     OrderingContract,
     LapsingContract,
     SettlingContract,
-    TidyingContract,
+    ReschedulingContract,
     DeadLetterContract,
     OperatingContract,
 ):

@@ -23,7 +23,7 @@ _TOLERANCE = dt.timedelta(seconds=20)
 _ROUNDING = dt.timedelta(milliseconds=1)  # some databases compute times in floating point
 
 
-class TidyingContract(OutboxStoreBinding):
+class ReschedulingContract(OutboxStoreBinding):
     """Tests rescheduling of rows behind a dead letter and after the clock moves backwards."""
 
     def test_new_rows_blocked_by_a_dead_letter_are_postponed(self, store: IOutboxStore) -> None:
@@ -32,8 +32,8 @@ class TidyingContract(OutboxStoreBinding):
         store.store([a_message("m2", version=2), a_message("m3", of="2")])
         self.pass_time(store, A_MINUTE)  # a new row would be postponed for only a second
 
-        assert store.tidy() == 1
-        assert store.tidy() == 0
+        assert store.reschedule() == 1
+        assert store.reschedule() == 0
         assert message_ids(claim_all(store)) == ["m3"]
         entry = row(store, "m2")
         assert entry.due_at <= entry.created_at + dt.timedelta(hours=1) + _TOLERANCE
@@ -47,7 +47,7 @@ class TidyingContract(OutboxStoreBinding):
         assert store.backlog().oldest_unsent_age == dt.timedelta()
         assert claim_all(store) == []
 
-        assert store.tidy() == 3
+        assert store.reschedule() == 3
 
         assert message_ids(claim_all(store)) == ["m1", "m2"]
         self.pass_time(store, A_MINUTE)
@@ -63,8 +63,8 @@ class TidyingContract(OutboxStoreBinding):
         (owned,) = store.claim([store.store([a_message("owned", of="3")])[0].id], lease=A_MINUTE)
         self.pass_time(store, -_HALF_AN_HOUR)
 
-        assert store.tidy() == 4
-        assert store.tidy() == 0
+        assert store.reschedule() == 4
+        assert store.reschedule() == 0
 
         assert sorted(message_ids(claim_all(store))) == ["new", "next", "tried"]
         assert store.mark_sent(delivered(owned)) == 1
@@ -76,7 +76,7 @@ class TidyingContract(OutboxStoreBinding):
         store.store([a_message(of="2")])
         claim_all(store)
         self.pass_time(store, -_HALF_AN_HOUR)
-        store.tidy()
+        store.reschedule()
 
         self.pass_time(store, A_MINUTE - _TOLERANCE)
         assert claim_all(store) == []
@@ -88,7 +88,7 @@ class TidyingContract(OutboxStoreBinding):
         store.store([a_message()])
         self.pass_time(store, -_HALF_AN_HOUR)
         assert store.backlog().oldest_unsent_age == dt.timedelta()
-        store.tidy()
+        store.reschedule()
 
         self.pass_time(store, A_MINUTE)
 
@@ -103,10 +103,10 @@ class TidyingContract(OutboxStoreBinding):
         store.retry_later(failed(tried, retry_in=2 * A_MINUTE))
         store.store([a_message("postponed")])
         self.pass_time(store, A_MINUTE)  # a new row would be postponed for only a second
-        assert store.tidy() == 1
+        assert store.reschedule() == 1
         before = [row(store, name) for name in ("postponed", "tried")]
 
-        assert store.tidy() == 0
+        assert store.reschedule() == 0
         assert [row(store, name) for name in ("postponed", "tried")] == before
 
     def test_retry_scheduled_while_the_clock_was_ahead_becomes_due(
@@ -119,7 +119,7 @@ class TidyingContract(OutboxStoreBinding):
         self.pass_time(store, -_DAY)
         assert claim_all(store) == []
 
-        assert store.tidy() == 1
+        assert store.reschedule() == 1
 
         assert message_ids(claim_all(store)) == ["tried"]
 
@@ -127,7 +127,7 @@ class TidyingContract(OutboxStoreBinding):
         store.store([a_message()])
         (claimed,) = claim_all(store)
         self.pass_time(store, -_DAY)
-        store.tidy()
+        store.reschedule()
 
         assert claim_all(store) == []
         assert store.mark_sent(delivered(claimed)) == 1
@@ -163,7 +163,7 @@ class DeadLetterContract(OutboxStoreBinding):
         stored = store.store([a_message(f"m{number}") for number in range(5)])
         store.mark_failed(failed(*store.claim([stored[0].id], lease=A_MINUTE)))
         store.store([a_message("m5", version=2)])
-        store.tidy()
+        store.reschedule()
 
         assert store.replay(["m0"]) == 1
 
@@ -173,7 +173,7 @@ class DeadLetterContract(OutboxStoreBinding):
         stored = store.store([a_message(f"m{number}") for number in range(3)])
         store.mark_failed(failed(*store.claim([stored[0].id], lease=A_MINUTE), error="too large"))
         store.store([a_message("m3", version=2)])
-        store.tidy()
+        store.reschedule()
 
         assert store.skip(["m0", "m1", "unknown"], by="Ada", reason="sent by hand") == 1
 
@@ -274,7 +274,7 @@ class OperatingContract(OutboxStoreBinding):
         assert store.next_due_in() is None
         assert store.list_failed() == []
         assert store.find("m1") is None
-        assert store.tidy() == 0
+        assert store.reschedule() == 0
 
     def test_backlog_counts_unsent_messages(self, store: IOutboxStore) -> None:
         store.store([a_message(of=str(number)) for number in range(6)])

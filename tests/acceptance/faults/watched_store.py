@@ -4,7 +4,7 @@
                               COMMIT ──▶ <verb>.committed ──▶ <verb>.after
 
 Verbs: ``insert``, ``claim``, ``mark``, ``release``, ``retry``, ``dead``, ``replay``, ``skip``,
-``tidy``, ``purge``. A transaction of the application passes ``commit.uncommitted`` and
+``reschedule``, ``purge``. A transaction of the application passes ``commit.uncommitted`` and
 ``commit.committed``; the insert is part of it.
 
 On PostgreSQL, a result is normally one autocommitted statement, which does not pass
@@ -81,7 +81,7 @@ class WatchedStore(SqlAlchemyOutboxStore):
         def watched_commit(connection: Any) -> None:  # noqa: ANN401  # the driver's
             verb = getattr(self._now, "verb", _OF_THE_APPLICATION)
             if vars(self._now).pop("is_read_only", False):
-                verb = "read"  # such as the query with which tidy looks for work
+                verb = "read"  # such as the query with which reschedule looks for work
             # PyMySQL has a method of this name, and sqlite3 a number.
             in_transaction = getattr(connection, "autocommit", False) is not True
             if in_transaction:
@@ -153,10 +153,10 @@ class WatchedStore(SqlAlchemyOutboxStore):
         with self._doing("dead"):
             return super().mark_failed(failed)
 
-    def tidy(self) -> int:
+    def reschedule(self) -> int:
         self._now.is_lookup = True
-        with self._doing("tidy"):
-            return super().tidy()
+        with self._doing("reschedule"):
+            return super().reschedule()
 
     def purge(self, *, older_than: dt.timedelta, batch_size: int = 1000) -> int:
         with self._doing("purge"):
@@ -196,8 +196,8 @@ class WatchedStore(SqlAlchemyOutboxStore):
 
     def _before_commit(self, connection: sa.Connection) -> None:
         # On SQLite, the transactions of maintenance are marked read-only even if they write. Of
-        # those, only the first one of tidy is a mere query.
+        # those, only the first one of reschedule is a mere query.
         verb = getattr(self._now, "verb", None)
         is_lookup = vars(self._now).pop("is_lookup", False)
-        is_maintenance = verb in ("purge", "tidy") and is_deferrable() and not is_lookup
+        is_maintenance = verb in ("purge", "reschedule") and is_deferrable() and not is_lookup
         self._now.is_read_only = reads_only(connection) and not is_maintenance

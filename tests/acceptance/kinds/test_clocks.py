@@ -92,7 +92,7 @@ def test_maintenance_reschedules_rows_after_the_database_clock_steps_back(
     assert due_in > dt.timedelta()
     # A relay reschedules rows before its next sleep, which lasts at most the poll interval.
     assert relay.run_once().claimed == 0
-    store.tidy()
+    store.reschedule()
     assert relay.run_once().sent == 1
 
 

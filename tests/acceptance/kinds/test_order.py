@@ -45,7 +45,7 @@ def test_a_failed_event_blocks_only_its_own_aggregate(virtual: VirtualTime, step
     assert publisher.delivered_ids() == _W
     if relay.store.backlog().failed:  # the rule: a dead letter stops its aggregate
         virtual.pass_time(seconds(3600))
-        relay.store.tidy()
+        relay.store.reschedule()
         _drain(relay)
         assert publisher.delivered_ids() == _W
         relay.store.replay(["v1"])

@@ -47,11 +47,11 @@ def test_a_message_with_a_long_backoff_is_not_treated_as_stranded() -> None:
     store = InMemoryOutboxStore(SettableClock())
     store.store([a_stored(a_payment(1)), a_stored(a_payment(2, of="2"))])
     later, _ = store.claim_pending(batch_size=10, lease=300 * A_MINUTE)
-    assert store.tidy() == 0
+    assert store.reschedule() == 0
 
     store.retry_later(failed(later, retry_in=600 * A_MINUTE))
 
-    assert store.tidy() == 0
+    assert store.reschedule() == 0
     assert store.next_due_in() == 300 * A_MINUTE
 
 

@@ -83,7 +83,7 @@ class GatedBroker:
     group: str = attrs.field(factory=lambda: unique("contract"), init=False)
     _made_groups: set[str] = attrs.field(factory=set, init=False)
     _managers: list[RocketMqEventManager] = attrs.field(factory=list, init=False)
-    _is_away: bool = attrs.field(default=False, init=False)
+    _is_unavailable: bool = attrs.field(default=False, init=False)
 
     def __attrs_post_init__(self) -> None:
         create_topic(self.topic, _QUEUES)
@@ -149,12 +149,12 @@ class GatedBroker:
 
     @contextmanager
     def outage(self) -> Iterator[None]:
-        self._is_away = True
+        self._is_unavailable = True
         try:
             with self.names.shut(), self.gate.shut():
                 yield
         finally:
-            self._is_away = False
+            self._is_unavailable = False
 
     @contextmanager
     def silence(self) -> Iterator[None]:
@@ -172,7 +172,7 @@ class GatedBroker:
         return group
 
     def _warm_up(self, producer: NativeProducer) -> None:
-        if not self._is_away:
+        if not self._is_unavailable:
             warmed_up(producer, self.topic)
 
 

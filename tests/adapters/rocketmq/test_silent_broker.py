@@ -83,7 +83,7 @@ def test_a_relay_treats_an_unresponsive_broker_as_an_outage(
 
         done = relay.run_once()
 
-        assert health.is_away
+        assert health.is_unavailable
         assert (done.sent, done.dead, done.claimed) == (0, 0, 20)
         for message in stored:
             entry = store.find(message.message_id)

@@ -181,7 +181,7 @@ def _check_every_statement(engine: sa.Engine, name: str, schema: str | None) -> 
         store.skip([dead.message.message_id], by="me", reason="none")
         store.replay([dead.message.message_id], out_of_order=True)
         store.claim([row.id for row in stored], lease=A_MINUTE)
-        store.tidy()
+        store.reschedule()
         store.next_due_in()
         store.list_failed()
         store.purge(older_than=-A_MINUTE)

@@ -225,7 +225,7 @@ def test_an_idle_poll_takes_three_statements_and_no_transaction(new_store):
         autocommitted.append(connection.connection.driver_connection.autocommit)
 
     store.claim_pending(batch_size=1, lease=A_MINUTE)
-    store.tidy()
+    store.reschedule()
     store.next_due_in()
 
     assert autocommitted == [True] * 3

@@ -98,12 +98,12 @@ class ClaimedBatch:
     Attributes:
         messages: The messages that the relay now owns, in order within each aggregate.
         limit: How many it asked for.
-        setbacks: ``BrokerHealth.setbacks`` before the claim, which reveals a later outage.
+        trip_count: ``BrokerHealth.trip_count`` before the claim, which reveals a later outage.
     """
 
     messages: list[ClaimedMessage]
     limit: int
-    setbacks: int
+    trip_count: int
 
 
 @attrs.define(kw_only=True, eq=False)
@@ -168,7 +168,7 @@ class BatchSteps:
         """
         if self.writer.confirmed_token is None:
             self.writer.finish()
-        setbacks = self.health.setbacks
+        trip_count = self.health.trip_count
         self._release_during_outage()
         claimed = self._take_prefetched()
         limit = self.config.batch_size
@@ -180,7 +180,7 @@ class BatchSteps:
             self.writer.finish()
             return None
         self._prepare_to_send(claimed)
-        return ClaimedBatch(claimed, limit, setbacks)
+        return ClaimedBatch(claimed, limit, trip_count)
 
     def send(
         self, claim: ClaimedBatch, *, may_claim: bool = True
@@ -193,7 +193,7 @@ class BatchSteps:
         """
         started = self.monotonic()
         partition_failures = self.health.partition_failures
-        batch = self._new_batch(claim.messages, self._stopped_since(claim.setbacks))
+        batch = self._new_batch(claim.messages, self._stopped_since(claim.trip_count))
         unwritten = self._send_with_backup(batch, may_claim=may_claim)
         self._last_batch_took = self.monotonic() - started
         summary = RelayRound.of(batch.outcome, full=self._is_full(claim))
@@ -219,12 +219,12 @@ class BatchSteps:
             KeyboardInterrupt: As for ``record``.
         """
         self.writer.finish()
-        setbacks = self.health.setbacks
+        trip_count = self.health.trip_count
         claimed, limit = self._claim_now()
         if not claimed:
             return RelayRound()
         try:
-            summary, results = self.send(ClaimedBatch(claimed, limit, setbacks), may_claim=False)
+            summary, results = self.send(ClaimedBatch(claimed, limit, trip_count), may_claim=False)
         finally:
             self.threads.end()
         self._write(results, self.writer.write)
@@ -260,7 +260,7 @@ class BatchSteps:
         """Claim a batch and return it with the size that was requested."""
         if jobs := self._claim_jobs_during_outage():
             return jobs, self.config.batch_size
-        size = self.health.allowance(self.config.batch_size)
+        size = self.health.acquire_permits(self.config.batch_size)
         if not size:
             return [], size
         claimed: list[ClaimedMessage] = []
@@ -268,14 +268,14 @@ class BatchSteps:
             claimed = self._claim_pending(size, self.writer.confirmed_token)
         finally:
             if not claimed:
-                self.health.give_back_probe()
+                self.health.release_probe()
         return claimed, size
 
     def _claim_jobs_during_outage(self) -> list[ClaimedMessage]:
         """Claim the jobs that need no broker. They take turns with a probe that is due."""
         is_turn_of_probe = self._has_claimed_only_jobs and not self.health.probe_in
         self._has_claimed_only_jobs = False
-        if not self.health.is_away or is_turn_of_probe:
+        if not self.health.is_unavailable or is_turn_of_probe:
             return []
         internals = internals_of(self.store)
         names = self.strategy.own_work.local_job_names()
@@ -330,7 +330,7 @@ class BatchSteps:
         size = self.config.batch_size
         if len(claimed) < size or not self.store.settles_beside_claims:
             return False
-        if self.health.is_away or self.is_stopping():
+        if self.health.is_unavailable or self.is_stopping():
             return False
         if self._last_batch_took > self.config.lease.total_seconds() * _MAX_LEASE_FRACTION:
             return False
@@ -345,11 +345,11 @@ class BatchSteps:
         self.heartbeat.add_batch(batch)
         return batch
 
-    def _stopped_since(self, setbacks: int) -> Callable[[], bool]:
-        """Return a check for shutdown or a new outage. Read ``setbacks`` before claiming."""
+    def _stopped_since(self, trip_count: int) -> Callable[[], bool]:
+        """Return a check for shutdown or a new outage. Read ``trip_count`` before claiming."""
 
         def stopped() -> bool:
-            return self.is_stopping() or self.health.setbacks != setbacks
+            return self.is_stopping() or self.health.trip_count != trip_count
 
         return stopped
 
@@ -388,7 +388,7 @@ class BatchSteps:
         )
 
     def _claim_for_backup(self) -> tuple[list[ClaimedMessage], Callable[[], bool]]:
-        stopped = self._stopped_since(self.health.setbacks)
+        stopped = self._stopped_since(self.health.trip_count)
         # Prefetched batches have aged, and predate the results that were recorded since.
         self._release_prefetched()
         return self._claim_now()[0], stopped
@@ -398,13 +398,13 @@ class BatchSteps:
         is_untried = 0 < len(results.untried) == len(results)
         write(results)
         if is_untried:
-            self.health.give_back_probe()
+            self.health.release_probe()
         if is_confirmed:
             self.health.batch_went_well(self.config.batch_size)
 
     def _release_during_outage(self) -> None:
         """Release prefetched batches during an outage, when only probes may be sent."""
-        if self.health.is_away:
+        if self.health.is_unavailable:
             self._release_prefetched()
 
     def _release_prefetched(self) -> None:

@@ -96,7 +96,9 @@ class Heartbeat:
             return ComponentHealth.not_ready(problem)
         if (sending := self._longest_send_seconds()) > limit:
             return self._stalled(f"a send has not returned for {sending:.0f} s")
-        problem = describe_outage(self.broker) if self.broker.is_away else self._round_problem
+        problem = (
+            describe_outage(self.broker) if self.broker.is_unavailable else self._round_problem
+        )
         return ComponentHealth.not_ready(problem) if problem else ComponentHealth.ready()
 
     def _stalled(self, symptom: str) -> ComponentHealth:

@@ -72,12 +72,12 @@ class BrokerHealth:
 
     Attributes:
         monotonic: A monotonic clock, in seconds.
-        setbacks: The number of outages and failed probes. A batch stops sending when it changes.
+        trip_count: The number of outages and failed probes. A batch stops sending when it changes.
         partition_failures: How many sends have failed because of a partial outage.
     """
 
     monotonic: Callable[[], float] = time.monotonic
-    setbacks: int = attrs.field(default=0, init=False)
+    trip_count: int = attrs.field(default=0, init=False)
     partition_failures: int = attrs.field(default=0, init=False)
     _next_partition_warning: float = attrs.field(default=-math.inf, init=False)
     _lock: threading.Lock = attrs.field(init=False)
@@ -99,7 +99,7 @@ class BrokerHealth:
         self._lock = threading.Lock()
 
     @property
-    def is_away(self) -> bool:
+    def is_unavailable(self) -> bool:
         """Whether the broker is considered unavailable."""
         return self._next_probe is not None
 
@@ -111,7 +111,7 @@ class BrokerHealth:
             return _ZERO
         return dt.timedelta(seconds=max(0.0, next_probe - self.monotonic()))
 
-    def allowance(self, limit: int) -> int:
+    def acquire_permits(self, limit: int) -> int:
         """Return how many messages may be sent now.
 
         This is normally ``limit``, and less while ramping up. During an outage it is 0, or 1 for
@@ -129,7 +129,7 @@ class BrokerHealth:
             self._next_probe = self.monotonic() + _PROBE_BACKOFF.cap.total_seconds()
             return 1
 
-    def give_back_probe(self) -> None:
+    def release_probe(self) -> None:
         """Release an unused or inconclusive probe, if any, so that the next can be sent now."""
         with self._lock:
             if self._is_probing:
@@ -174,7 +174,7 @@ class BrokerHealth:
             self._record_outage(error, certain=True)
             return False
         if not isinstance(error, EventUnconfirmedError):
-            self.give_back_probe()
+            self.release_probe()
             return True
         with self._lock:
             previous = self._confirmations_at_last_try.pop(message_id, None)
@@ -186,7 +186,7 @@ class BrokerHealth:
         return counts
 
     def _record_partial_outage(self, message_id: str, error: PartitionUnavailableError) -> None:
-        self.give_back_probe()
+        self.release_probe()
         with self._lock:
             self.partition_failures += 1
             # Confirmations from the other brokers are not evidence against this message.
@@ -201,20 +201,22 @@ class BrokerHealth:
         with self._lock:
             self._unconfirmed_in_a_row += 1
             self._is_database_outage = isinstance(error.__cause__, InboxUnavailableError)
-            is_away = self._next_probe is not None
+            is_unavailable = self._next_probe is not None
             if not (
-                certain or is_away or self._unconfirmed_in_a_row >= _UNCONFIRMED_OUTAGE_THRESHOLD
+                certain
+                or is_unavailable
+                or self._unconfirmed_in_a_row >= _UNCONFIRMED_OUTAGE_THRESHOLD
             ):
                 return
-            if is_away and not self._is_probing:
+            if is_unavailable and not self._is_probing:
                 return  # this send began before the outage was detected
             self._is_probing = False
             self._failed_probes += 1
             delay = _PROBE_BACKOFF.delay(self._failed_probes)
             self._next_probe = self.monotonic() + delay.total_seconds()
             self._ramp = None
-            self.setbacks += 1  # set last, so that a lock-free reader also sees the new state
-        if not is_away:
+            self.trip_count += 1  # set last, so that a lock-free reader also sees the new state
+        if not is_unavailable:
             _logger.warning("cannot send, messages wait in the outbox: %s", error)
 
 
@@ -244,7 +246,7 @@ class ResultClassifier:
         if claimed.taken_over and self._has_expired_too_often(claimed):
             error = f"lease expired after {claimed.attempts} attempts: the sender crashed or hung"
             outcome.dead.append(FailedTry(claimed=claimed, error=error, counted=False))
-            self.health.give_back_probe()
+            self.health.release_probe()
             return True
         return False
 
@@ -277,8 +279,8 @@ class ResultClassifier:
     def accept_local_job(self, claimed: ClaimedMessage, outcome: BatchResults) -> None:
         """Add a job that needs no confirmation. It shows nothing about the broker's health."""
         outcome.sent.append(Delivered(claimed=claimed, receipt=STORED_RECEIPT))
-        if self.health.is_away:
-            self.health.give_back_probe()
+        if self.health.is_unavailable:
+            self.health.release_probe()
 
     def postpone(self, claimed: ClaimedMessage, error: Exception) -> FailedTry:
         """Return an uncounted failure with a backoff; a released message would be due at once."""
@@ -331,7 +333,7 @@ class ResultClassifier:
     ) -> None:
         """Log a retry. Dead letters are logged when written, and outages by ``BrokerHealth``."""
         is_dead = outcome.dead and outcome.dead[-1].claimed is claimed
-        is_outage = self.health.is_away or isinstance(error, PartitionUnavailableError)
+        is_outage = self.health.is_unavailable or isinstance(error, PartitionUnavailableError)
         if is_dead or (is_outage and not counted):
             return
         message = claimed.message

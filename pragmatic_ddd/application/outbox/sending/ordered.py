@@ -441,7 +441,11 @@ class PipelinedStrategy:
     def _run_of(self, lane: _Lane, limit: int) -> list[OutboxMessage]:
         """Return the head of a lane and the successors that may be sent with it."""
         run = [self.own_work.to_publish(lane[0].message)]
-        if min(limit, len(lane)) == 1 or _must_go_alone(lane[0]) or self.classifier.health.is_away:
+        if (
+            min(limit, len(lane)) == 1
+            or _must_go_alone(lane[0])
+            or self.classifier.health.is_unavailable
+        ):
             return run
         now = self.monotonic()
         for successor in islice(lane, 1, limit):

@@ -300,7 +300,7 @@ class BackupRelay:
             call, seen = sender.call, self._seen.setdefault(sender, _Seen())
             if call is not None and call is not seen.reported and self._is_overdue(sender):
                 seen.reported = call
-                if not self.strategy.classifier.health.is_away:  # an outage is logged once
+                if not self.strategy.classifier.health.is_unavailable:  # an outage is logged once
                     log_slow_send(PublishPath.RELAY, call[0], self.send_timeout)
 
     def _start_senders(self) -> None:

@@ -66,7 +66,7 @@ FAILPOINTS = (
         Failpoint(RELAY, point, scenario.RELAY_REJECTED, passages=1)
         for point in (*_steps("dead"), "purge.uncommitted")
     ),
-    Failpoint(RELAY, "tidy.uncommitted", scenario.RELAY_BACKLOG, passages=1),
+    Failpoint(RELAY, "reschedule.uncommitted", scenario.RELAY_BACKLOG, passages=1),
     Failpoint(RELAY, "shutdown.before", scenario.RELAY_CUT_SHORT, passages=1),
     Failpoint(RELAY, "release.uncommitted", scenario.RELAY_CUT_SHORT, passages=1),
     Failpoint(RELAY, "shutdown.after", scenario.RELAY_CUT_SHORT, passages=1),

@@ -120,7 +120,7 @@ def test_connections_that_become_read_only_are_replaced_transparently(
         (claimed,) = store.claim_pending(batch_size=1, lease=A_MINUTE)
         assert store.release([claimed]) == 1
     store.purge(older_than=A_MINUTE)
-    assert store.tidy() == 0
+    assert store.reschedule() == 0
 
     with contextlib.ExitStack() as stack:
         table = failover.outbox.table

@@ -201,10 +201,10 @@ def test_one_dead_connection_invalidates_the_whole_pool(service: str) -> None:
         end_pooled(engine, service, 5)
 
         with pytest.raises(OutboxStoreError) as raised:
-            store.tidy()
+            store.reschedule()
 
         assert raised.value.retryable
-        assert store.tidy() == 0
+        assert store.reschedule() == 0
         assert store.backlog().pending == 0
 
 
@@ -241,7 +241,7 @@ def test_the_applications_isolation_level_is_unchanged() -> None:
     )
     with outbox_database(engine) as database:
         store = database.store()
-        store.tidy()
+        store.reschedule()
         store.backlog()
         with engine.connect() as connection:
             own_level = connection.get_isolation_level()  # asks the server

@@ -114,7 +114,7 @@ def _work(database: BenchDatabase, history: History, sent: int, meter: ICostMete
         store.retry_later(failed(*claimed[100:101]))
         store.mark_failed(failed(*claimed[101:102]))
         store.release(claimed[102:])
-        store.tidy()
+        store.reschedule()
         store.purge(older_than=_A_WEEK)
         if not history.is_news:  # otherwise they are too recent to purge
             assert store.purge(older_than=dt.timedelta(), batch_size=50) == 50

@@ -191,7 +191,7 @@ def test_idle_maintenance(database: BenchDatabase) -> None:
     refill(database, Rows(count=200, status="SENT"))
 
     def look_after() -> None:
-        store.tidy()
+        store.reschedule()
         store.backlog()
 
     look_after()  # the first single statement also checks the listeners

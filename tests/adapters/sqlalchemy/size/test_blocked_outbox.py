@@ -102,7 +102,7 @@ def _reads_of_a_round(database, counter, kind, size):
     """Return the reads of sending one healthy event, and of the empty round that follows."""
     _fill(database, kind, size)
     with contextlib.closing(SqlAlchemyOutboxStore(database.engine, database.outbox)) as store:
-        while store.tidy():  # a running relay has postponed the rows behind dead letters
+        while store.reschedule():  # a running relay has postponed the rows behind dead letters
             pass
         insert(database, Rows(count=1, prefix="healthy", age_seconds=0))
         database.analyze()
@@ -112,7 +112,7 @@ def _reads_of_a_round(database, counter, kind, size):
         before = counter.total()
         assert relay.run_once().sent == 1
         assert relay.run_once().claimed == 0
-        store.tidy()
+        store.reschedule()
         store.next_due_in()
         return counter.total() - before
 

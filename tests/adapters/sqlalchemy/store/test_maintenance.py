@@ -79,7 +79,7 @@ def test_a_new_row_is_not_postponed_once_its_dead_letter_is_resolved(
         lambda: gone.append(others.submit(revive, store).result(_DEADLINE_SECONDS)),
     )
 
-    store.tidy()
+    store.reschedule()
 
     assert gone == [1]
     assert "newcomer" in _sendable(store)
@@ -99,7 +99,7 @@ def test_a_row_being_postponed_is_woken_when_its_dead_letter_is_resolved(
 
     once_after(database.engine, _sql(database).postpone, let_it_begin)
 
-    store.tidy()
+    store.reschedule()
 
     assert [future.result(_DEADLINE_SECONDS) for future in going] == [1]
     assert "newcomer" in _sendable(store)
@@ -110,7 +110,7 @@ def test_a_briefly_locked_row_is_woken_when_its_dead_letter_is_resolved(
     database: OutboxDatabase, others: ThreadPoolExecutor, revive: Revive
 ) -> None:
     store = _with_a_dead_head(database)
-    assert store.tidy() == 1
+    assert store.reschedule() == 1
     newcomer = sa.select(database.table.c.id).where(database.table.c.message_id == "newcomer")
 
     with database.engine.connect() as connection:
@@ -127,7 +127,7 @@ def test_a_row_that_stays_locked_when_its_dead_letter_is_resolved_is_logged(
     database: OutboxDatabase, caplog: pytest.LogCaptureFixture
 ) -> None:
     store = _with_a_dead_head(database)
-    assert store.tidy() == 1
+    assert store.reschedule() == 1
     newcomer = sa.select(database.table.c.id).where(database.table.c.message_id == "newcomer")
 
     with database.engine.begin() as connection, caplog.at_level(logging.WARNING):

@@ -105,7 +105,7 @@ def test_a_retry_is_due_within_the_horizon(database: OutboxDatabase) -> None:
     assert due_in < A_MINUTE + dt.timedelta(
         milliseconds=1
     )  # SQLite computes the difference in fractional days
-    assert store.tidy() == 0
+    assert store.reschedule() == 0
 
 
 def test_thousands_of_rows_are_rescheduled_at_once_after_the_clock_steps_back(
@@ -115,7 +115,7 @@ def test_thousands_of_rows_are_rescheduled_at_once_after_the_clock_steps_back(
     store.store([a_message(of=str(number)) for number in range(1200)])
     database.pass_time(-AN_HOUR)
 
-    assert store.tidy() == 1200
+    assert store.reschedule() == 1200
     assert len(store.claim_pending(batch_size=2000, lease=A_MINUTE)) == 1200
 
 
@@ -220,7 +220,7 @@ def test_nothing_waits_for_a_slow_transaction(database: OutboxDatabase) -> None:
         store.mark_failed(failed(dead, skipped, replayed))
         store.skip([skipped.message.message_id], by="me", reason="none")
         store.replay([replayed.message.message_id])
-        store.tidy()
+        store.reschedule()
         store.purge(older_than=-A_MINUTE)
         store.backlog()
         store.list_failed()
@@ -404,7 +404,7 @@ def test_a_row_between_two_dead_letters_is_postponed(database: OutboxDatabase) -
     store.mark_failed(failed(first, last))
     store.release([between])
 
-    assert store.tidy() == 1
+    assert store.reschedule() == 1
 
 
 def test_a_replay_succeeds_although_the_search_for_postponed_rows_fails(

@@ -148,7 +148,7 @@ class Traffic:
             if is_over or time.monotonic() > self._end:
                 return
             if tick % 20 == 0:
-                self.store.tidy()
+                self.store.reschedule()
             time.sleep(0.005)
 
     def _deliver(self, claimed: Sequence[ClaimedMessage], chance: random.Random) -> None:

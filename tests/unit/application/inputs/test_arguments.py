@@ -56,7 +56,11 @@ def a_serializer() -> OrjsonEventSerializer:
 @pytest.mark.parametrize(
     ("name", "value", "problem"),
     [
-        ("store", None, "store = None: expected an IOutboxStore; missing backlog, claim, .*tidy"),
+        (
+            "store",
+            None,
+            "store = None: expected an IOutboxStore; missing backlog, claim, .*reschedule",
+        ),
         ("store", InMemoryOutboxStore, "store = <class InMemoryOutboxStore>: expected an instance"),
         (
             "publisher",

@@ -76,10 +76,10 @@ def test_a_child_can_end_an_outage_that_a_thread_of_its_parent_was_checking():
 
     def ends_outage():
         health.confirmed()
-        return not health.is_away
+        return not health.is_unavailable
 
     health = BrokerHealth(monotonic=monotonic)
-    checking = threading.Thread(target=health.allowance, args=(1,))
+    checking = threading.Thread(target=health.acquire_permits, args=(1,))
     health.failed("m1", BrokerUnavailableError("m1", "orders", "connection refused"))
     checking.start()
 

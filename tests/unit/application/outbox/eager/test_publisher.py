@@ -628,7 +628,7 @@ def test_the_broker_is_probed_with_one_lane_and_its_return_wakes_the_relay(
 
         assert is_idle(eager)
         assert publisher.delivered_ids() == ["m1"]
-        assert not health.is_away
+        assert not health.is_unavailable
         assert woken == ["woken"]
 
 
@@ -644,7 +644,7 @@ def test_an_unowned_row_may_be_the_probe_too(
         push(eager, a_message("m1", version=None))
 
         assert is_idle(eager)
-        assert not health.is_away
+        assert not health.is_unavailable
 
 
 def test_a_probe_that_fails_keeps_the_next_one_waiting(
@@ -783,7 +783,7 @@ def test_an_outage_stops_the_lanes_in_flight(
     push(eager, a_message("a1", of="a"), a_message("a2", of="a"))
     eventually(lambda: publisher.tried)
     push(eager, a_message("b1", of="b"))
-    eventually(lambda: eager.health.is_away)
+    eventually(lambda: eager.health.is_unavailable)
 
     gate.set()
 
@@ -1159,4 +1159,4 @@ def test_a_send_with_a_lost_response_counts_only_if_it_has_marked_its_row(
 
     assert is_idle(eager)
     assert metrics.count("published") == int(is_marked)
-    assert eager.health.is_away is not is_marked
+    assert eager.health.is_unavailable is not is_marked

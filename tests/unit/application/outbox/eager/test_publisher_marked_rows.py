@@ -41,4 +41,4 @@ def test_after_a_lost_response_the_row_decides_whether_the_message_was_published
     assert (store.find("paid").status is OutboxStatus.SENT) is is_committed
     assert metrics.count("published") == int(is_committed)
     assert metrics.count("lease_lost") == 0
-    assert eager.health.is_away is not is_committed
+    assert eager.health.is_unavailable is not is_committed

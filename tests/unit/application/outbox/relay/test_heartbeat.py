@@ -266,7 +266,7 @@ def test_a_younger_connect_does_not_hide_one_that_hangs(clock):
 
 def test_a_send_is_not_a_stall_while_it_waits_for_the_deliveries(clock):
     store = a_store_with_a_database()
-    monitor = heartbeat.Heartbeat(OutboxRelayConfig(), SimpleNamespace(is_away=False), store)
+    monitor = heartbeat.Heartbeat(OutboxRelayConfig(), SimpleNamespace(is_unavailable=False), store)
     monitor.round_ended()
     batch = results.Batch([], deque(), 1, lambda: False)
     monitor.add_batch(batch)

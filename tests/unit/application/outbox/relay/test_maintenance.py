@@ -18,13 +18,13 @@ class CountingStore(WatchedStore):
 
     settles_beside_claims = True
     to_purge = 0
-    to_tidy = 0
+    to_reschedule = 0
     fails: str = ""
 
-    def tidy(self) -> int:
-        moved = min(self.to_tidy, 5000)
-        self.to_tidy -= moved
-        self.calls.append(("tidy", moved))
+    def reschedule(self) -> int:
+        moved = min(self.to_reschedule, 5000)
+        self.to_reschedule -= moved
+        self.calls.append(("reschedule", moved))
         return moved
 
     def purge(self, *, older_than: dt.timedelta, batch_size: int = 1000) -> int:
@@ -63,11 +63,11 @@ def test_it_reschedules_at_most_once_a_second_after_partial_rounds(
 ) -> None:
     for _ in range(100):  # a relay that is woken for each commit
         maintenance.step(round_was_full=False)
-    assert store.names().count("tidy") == 1
+    assert store.names().count("reschedule") == 1
 
     now["now"] += 1.0
     maintenance.step(round_was_full=False)
-    assert store.names().count("tidy") == 2
+    assert store.names().count("reschedule") == 2
 
 
 def test_it_reschedules_periodically_under_constant_load(
@@ -77,7 +77,7 @@ def test_it_reschedules_periodically_under_constant_load(
         now["now"] += 1.0
         maintenance.step(round_was_full=True)
 
-    assert store.names().count("tidy") == 3
+    assert store.names().count("reschedule") == 3
 
 
 def test_it_reschedules_after_each_round_while_many_rows_are_blocked(
@@ -85,12 +85,12 @@ def test_it_reschedules_after_each_round_while_many_rows_are_blocked(
 ) -> None:
     maintenance.step(round_was_full=False)
     now["now"] += 1.0
-    store.to_tidy = 12_000
+    store.to_reschedule = 12_000
 
     for _ in range(10):
         maintenance.step(round_was_full=False)
 
-    moved = [rows for name, rows in store.calls if name == "tidy"]
+    moved = [rows for name, rows in store.calls if name == "reschedule"]
     assert moved == [0, 5000, 5000, 2000, 0]
 
 
@@ -131,7 +131,7 @@ def test_a_failed_task_backs_off_and_does_not_block_the_others(
         now["now"] += 1.0
 
     assert 2 < store.names().count("failed purge") < 12
-    assert store.names().count("tidy") == 600
+    assert store.names().count("reschedule") == 600
     assert [record.levelname for record in caplog.records] == ["ERROR"]
     assert "permission denied" in caplog.text
 

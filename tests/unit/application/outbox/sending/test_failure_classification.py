@@ -48,15 +48,15 @@ def fail_probe(health: BrokerHealth, now: Seconds) -> float:
     """Fail the next probe, and return the backoff before it."""
     pause = health.probe_in.total_seconds()
     now.reading += pause
-    assert health.allowance(200) == 1
+    assert health.acquire_permits(200) == 1
     health.failed("probe", unavailable())
     return pause
 
 
 def test_the_broker_is_initially_assumed_available(health: BrokerHealth) -> None:
-    assert not health.is_away
+    assert not health.is_unavailable
     assert health.probe_in == seconds(0)
-    assert health.allowance(200) == 200
+    assert health.acquire_permits(200) == 200
 
 
 def test_an_outage_uses_no_attempt(health: BrokerHealth) -> None:
@@ -72,7 +72,7 @@ def test_a_message_error_uses_an_attempt_and_is_not_an_outage(
     for _ in range(10):
         assert health.failed("m", kind("m", "topic", "refused"))
 
-    assert not health.is_away
+    assert not health.is_unavailable
     assert health.failed("m", ValueError("a bug"))
 
 
@@ -112,11 +112,11 @@ def test_the_number_of_tracked_messages_is_limited(health: BrokerHealth) -> None
 def test_three_consecutive_missing_responses_are_an_outage(health: BrokerHealth) -> None:
     health.failed("a", unconfirmed())
     health.failed("b", unconfirmed())
-    assert not health.is_away
+    assert not health.is_unavailable
 
     health.failed("c", unconfirmed())
 
-    assert health.is_away
+    assert health.is_unavailable
 
 
 def test_a_confirmation_resets_the_count_of_missing_responses(health: BrokerHealth) -> None:
@@ -125,17 +125,17 @@ def test_a_confirmation_resets_the_count_of_missing_responses(health: BrokerHeal
         health.failed("b", unconfirmed())
         health.confirmed()
 
-    assert not health.is_away
+    assert not health.is_unavailable
 
 
 def test_in_an_outage_there_is_one_probe_at_a_time(health: BrokerHealth, now: Seconds) -> None:
     health.failed("m", unavailable())
-    assert health.allowance(200) == 0
+    assert health.acquire_permits(200) == 0
 
     now.reading += health.probe_in.total_seconds()
 
-    assert health.allowance(200) == 1
-    assert health.allowance(200) == 0
+    assert health.acquire_permits(200) == 1
+    assert health.acquire_permits(200) == 0
     assert health.probe_in == seconds(30), "unless the probe's result arrives first"
 
 
@@ -144,29 +144,29 @@ def test_a_probe_without_a_result_is_replaced_after_a_timeout(
 ) -> None:
     health.failed("m", unavailable())
     now.reading += health.probe_in.total_seconds()
-    health.allowance(200)
+    health.acquire_permits(200)
 
     now.reading += 30
 
-    assert health.allowance(200) == 1
+    assert health.acquire_permits(200) == 1
 
 
 def test_an_unused_probe_is_available_again(health: BrokerHealth, now: Seconds) -> None:
     health.failed("m", unavailable())
     now.reading += health.probe_in.total_seconds()
-    health.allowance(200)
+    health.acquire_permits(200)
 
-    health.give_back_probe()
+    health.release_probe()
 
-    assert health.allowance(200) == 1
+    assert health.acquire_permits(200) == 1
 
 
 def test_releasing_a_probe_that_was_not_taken_has_no_effect(health: BrokerHealth) -> None:
     health.failed("m", unavailable())
 
-    health.give_back_probe()
+    health.release_probe()
 
-    assert health.allowance(200) == 0
+    assert health.acquire_permits(200) == 0
 
 
 def test_a_rejected_probe_allows_the_next_probe_immediately(
@@ -174,12 +174,12 @@ def test_a_rejected_probe_allows_the_next_probe_immediately(
 ) -> None:
     health.failed("m", unavailable())
     now.reading += health.probe_in.total_seconds()
-    health.allowance(200)
+    health.acquire_permits(200)
 
     assert health.failed("poison", EventRejectedError("poison", "topic", "too large"))
 
-    assert health.is_away
-    assert health.allowance(200) == 1
+    assert health.is_unavailable
+    assert health.acquire_permits(200) == 1
 
 
 def test_probes_back_off_to_thirty_seconds(health: BrokerHealth, now: Seconds) -> None:
@@ -198,16 +198,16 @@ def test_failures_of_in_flight_sends_do_not_increase_the_probe_backoff(
         health.failed(f"m{number}", unavailable())
 
     assert health.probe_in <= seconds(1)
-    assert health.setbacks == 1
+    assert health.trip_count == 1
 
 
 def test_each_failed_probe_is_counted(health: BrokerHealth, now: Seconds) -> None:
     health.failed("m", unavailable())
-    assert health.setbacks == 1
+    assert health.trip_count == 1
 
     fail_probe(health, now)
 
-    assert health.setbacks == 2
+    assert health.trip_count == 2
 
 
 def test_one_confirmation_ends_the_outage_and_batches_grow_again(
@@ -215,14 +215,14 @@ def test_one_confirmation_ends_the_outage_and_batches_grow_again(
 ) -> None:
     health.failed("m", unavailable())
     now.reading += health.probe_in.total_seconds()
-    health.allowance(200)
+    health.acquire_permits(200)
 
     health.confirmed()
 
-    assert not health.is_away
+    assert not health.is_unavailable
     sizes = []
     for _ in range(10):
-        sizes.append(health.allowance(200))
+        sizes.append(health.acquire_permits(200))
         health.batch_went_well(200)
     assert sizes == [1, 2, 4, 8, 16, 32, 64, 128, 200, 200]
 
@@ -231,7 +231,7 @@ def test_batches_do_not_grow_without_success(health: BrokerHealth, now: Seconds)
     health.failed("m", unavailable())
     health.confirmed()
 
-    assert [health.allowance(200) for _ in range(3)] == [1, 1, 1]
+    assert [health.acquire_permits(200) for _ in range(3)] == [1, 1, 1]
 
 
 def test_the_probe_backoff_resets_after_an_outage(health: BrokerHealth, now: Seconds) -> None:

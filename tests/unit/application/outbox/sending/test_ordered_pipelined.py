@@ -287,5 +287,5 @@ def test_a_busy_broker_causes_one_outage_for_a_batch(
 
     assert [sent.claimed.id for sent in outcome.sent] == [2, 4, 6]
     assert [failed.counted for failed in outcome.failed] == [False] * 3
-    assert strategy.classifier.health.is_away
+    assert strategy.classifier.health.is_unavailable
     assert caplog.text.count("cannot send") == 1
