@@ -112,8 +112,8 @@ def checked_roles(roles: object, *, has_broker: bool) -> frozenset[str]:
         raise ConfigurationError([problem])
     if not has_broker and ("relay" in names) != ("consume" in names):
         problem = (
-            "roles: without a broker, the relay calls the subscribers, so a process must take "
-            "both relay and consume, or neither"
+            "roles: without a broker, the relay serves only the subscribers, so a process must "
+            "take both relay and consume, or neither"
         )
         raise ConfigurationError([problem])
     # An eager publisher would call the subscribers here too.

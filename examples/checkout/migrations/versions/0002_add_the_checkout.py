@@ -1,4 +1,4 @@
-"""Add the checkout, and the tables of durable subscribers, timers and sagas."""
+"""Add the checkout, and the tables of subscribers, timers and sagas."""
 
 import sqlalchemy as sa
 from alembic import op
