@@ -129,6 +129,8 @@ class LocalService:
             rows.append({"number": number, "step": 0})
             jobs.append(SendNewsletter(number=number, step=0))
         with app.session() as session, session.begin():
+            # At MariaDB's default level, the insert below would leave all jobs to the sender.
+            session.connection(execution_options={"isolation_level": "READ COMMITTED"})
             for job in jobs:
                 enqueue(session, job)
             session.execute(EXPECTED_IN_BULKS.insert(), rows)
