@@ -222,7 +222,11 @@ class _Binder:
                 yield f"{key}{self._origin(key)}: unknown setting; {hint}"
 
     def _is_given_with(self, key: str, other: str) -> bool:
-        return self.source.get(key) is not None and self._origin(key) == self._origin(other)
+        """Return whether ignoring ``other`` loses nothing, or it stands beside the valid key."""
+        value = self.source.get(key)
+        if self.source.get(other) in (None, value):
+            return True
+        return value is not None and self._origin(key) == self._origin(other)
 
     def _origin(self, key: str) -> str:
         return origin_of(self.source, key)

@@ -82,6 +82,20 @@ def test_a_setting_in_another_spelling_is_rejected(key):
         bind_all(MappingConfigurationSource({key: 5}))
 
 
+def test_a_setting_whose_value_is_none_is_not_set():
+    source = MappingConfigurationSource({"outbox.batch-size": None})
+
+    assert OutboxRelayConfig.bind(source) == OutboxRelayConfig()
+
+
+def test_a_copy_of_the_environment_may_repeat_a_variable(monkeypatch):
+    monkeypatch.setenv("OUTBOX_BATCH_SIZE", "5")
+    copy = MappingConfigurationSource({"OUTBOX_BATCH_SIZE": "5"})
+    source = LayeredConfigurationSource([copy, EnvironmentConfigurationSource()])
+
+    assert OutboxRelayConfig.bind(source).batch_size == 5
+
+
 @pytest.mark.parametrize("section", ["outbox2", "eu-outbox", "inbox", "mailbox"])
 def test_another_section_may_have_a_key_of_the_same_name(section):
     source = MappingConfigurationSource({f"{section}.batch-size": 5})
