@@ -7,13 +7,12 @@ from typing import Any, NamedTuple
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.durable.config import MAX_BATCH_SIZE
-from pragmatic_ddd.application.outbox.config import BACKDATING_SECONDS
 from pragmatic_ddd.ports.deliveries import MAX_CLAIM_BYTES, ClaimRequest
 from pragmatic_ddd_sqlalchemy.backends.backend import Backend
 from pragmatic_ddd_sqlalchemy.deliveries.fairness import LINE_END, LINE_START
 from pragmatic_ddd_sqlalchemy.deliveries.unqueued import UnqueuedRow
 from pragmatic_ddd_sqlalchemy.durable.group import Group
-from pragmatic_ddd_sqlalchemy.durable.rows import ClaimRow, QueueRow
+from pragmatic_ddd_sqlalchemy.durable.rows import JOB_BACKDATING_SECONDS, ClaimRow, QueueRow
 from pragmatic_ddd_sqlalchemy.durable.tables import DUE_INDEX, UNQUEUED_INDEX, DurableTables
 from pragmatic_ddd_sqlalchemy.primitives.sql import TABLE, column_names
 from pragmatic_ddd_sqlalchemy.rows import utc
@@ -125,7 +124,7 @@ class ClaimQueries:
             syntax = backend.syntax
             unqueued = syntax.indexed(UNQUEUED_INDEX).replace(TABLE, "{deliveries}")
             # Queues get the lead that the jobs of a small commit have in their claim_at.
-            with_lead = syntax.seconds_before(_FIRST_QUEUE, BACKDATING_SECONDS)
+            with_lead = syntax.seconds_before(_FIRST_QUEUE, JOB_BACKDATING_SECONDS)
             return (
                 text.replace("{first_queue_with_lead}", with_lead)
                 .replace("{names}", ", ".join(f":name_{index}" for index in range(name_count)))

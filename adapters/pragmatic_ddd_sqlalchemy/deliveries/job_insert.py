@@ -12,7 +12,7 @@ from typing import NamedTuple, TypedDict
 
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.outbox.config import BACKDATING_SECONDS, LARGE_COMMIT_SIZE
+from pragmatic_ddd.application.outbox.config import LARGE_COMMIT_SIZE
 from pragmatic_ddd.domain.events import default_job_key
 from pragmatic_ddd.domain.identifiers import derived_uuid7_text, uuid7_text
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
@@ -24,6 +24,7 @@ from pragmatic_ddd_sqlalchemy.connections.limits import check_character_set, che
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import check_not_rolled_back
 from pragmatic_ddd_sqlalchemy.durable.new_rows import NewDelivery
 from pragmatic_ddd_sqlalchemy.durable.rows import (
+    JOB_BACKDATING_SECONDS,
     UNQUEUED_SEQ,
     DeliveryMessage,
     StoredTime,
@@ -38,7 +39,7 @@ from pragmatic_ddd_sqlalchemy.statements.table_sql import TableSql, database_tim
 
 # An older id may be that of a job whose outbox row is purged, and which a sender would deduplicate.
 _MAX_ID_AGE = dt.timedelta(minutes=10)
-_BACKDATING = dt.timedelta(seconds=BACKDATING_SECONDS)
+_BACKDATING = dt.timedelta(seconds=JOB_BACKDATING_SECONDS)
 _UUID_LENGTH = 36
 _UUID_VERSION_INDEX = 14
 

@@ -14,6 +14,9 @@ type StoredTime = dt.datetime | str
 # The position of a delivery without a queue row. It precedes every position of a job's queue.
 # A stored format: see ADR 0040.
 UNQUEUED_SEQ = -1
+# How far a subscriber's other work can pass its jobs from a large commit. It is short, because a
+# job that keeps enqueuing its next step holds those jobs back for all of this time.
+JOB_BACKDATING_SECONDS = 5
 
 
 class SubscriptionRow(TypedDict):

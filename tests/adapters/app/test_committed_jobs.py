@@ -110,19 +110,35 @@ def test_a_worker_runs_the_stored_jobs_in_order(web, new_engine, database):
     assert rows(database, _QUEUES) == []
 
 
+def move_bulk_before_small_commit(database, gap):
+    """Shift the bulk's place in line, as if it had been committed that much earlier."""
+    table = Base.metadata.tables["durable_delivery"]
+    query = sa.select(table.c.id, table.c.due_at, table.c.claim_at).order_by(table.c.id)
+    with database.begin() as connection:
+        *bulk, small = connection.execute(query).all()
+        shift = small.due_at - bulk[-1].due_at - gap
+        for row in bulk:
+            update = table.update().filter_by(id=row.id).values(claim_at=row.claim_at + shift)
+            connection.execute(update)
+
+
 @on_every_database
 @pytest.mark.parametrize("key", [{}, {"aggregate_id": "key"}])
-def test_a_small_commit_passes_a_large_one(web, new_engine, database, key):
+@pytest.mark.parametrize("seconds", [4, 6])
+def test_a_small_commit_passes_a_large_one_for_five_seconds(
+    web, new_engine, database, key, seconds
+):
     web.subscribers.named("writer").pause()
     commit(web, *(Write(label="bulk") for _ in range(LARGE_COMMIT_SIZE)))
     commit(web, Write(label="small", **key))
 
     with an_app(new_engine(), routers=[writing_router()]) as worker:
         eventually(lambda: len(states(database)) > LARGE_COMMIT_SIZE)
+        move_bulk_before_small_commit(database, dt.timedelta(seconds=seconds))
         worker.subscribers.named("writer").resume()
         assert worker.wait_until_idle(PATIENCE)
 
-    assert notes(database) == ["small"] + ["bulk"] * LARGE_COMMIT_SIZE
+    assert notes(database).index("small") == (0 if seconds < 5 else LARGE_COMMIT_SIZE)
 
 
 @on_every_database

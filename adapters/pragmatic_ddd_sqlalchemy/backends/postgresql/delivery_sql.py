@@ -9,10 +9,10 @@ see ``single_statements``. Two things differ from a transaction:
   input, and ``= ANY (ARRAY[key])`` rules out hash and merge joins.
 """
 
-from pragmatic_ddd.application.outbox.config import BACKDATING_SECONDS
 from pragmatic_ddd.domain.events import default_job_key
 from pragmatic_ddd_sqlalchemy.backends.interfaces.deliveries import DONE
 from pragmatic_ddd_sqlalchemy.durable.late_events import IS_LATER_VERSION
+from pragmatic_ddd_sqlalchemy.durable.rows import JOB_BACKDATING_SECONDS
 from pragmatic_ddd_sqlalchemy.durable.tables import QUEUE_KEY_LENGTH
 
 # Whether the new delivery `b` is late; see ``durable.late_events``. The index has the finished
@@ -66,7 +66,9 @@ FRAGMENTS = {
     "queue_key_length": str(QUEUE_KEY_LENGTH),
     "nul": "decode('00', 'hex')",
     # Queues get the lead that the jobs of a small commit have in their claim_at.
-    "is_queue_first": f"request.earliest - interval '{BACKDATING_SECONDS} s' <= request.first_job",
+    "is_queue_first": (
+        f"request.earliest - interval '{JOB_BACKDATING_SECONDS} s' <= request.first_job"
+    ),
     "lease_end": "{now} + make_interval(secs => CAST(:lease AS float))",
     "set_done": DONE,
     "has_later_version": HAS_LATER_VERSION,
