@@ -14,10 +14,11 @@ statement is compiled. That compiler also checks functions, ``case``, ``cast`` a
 
 from collections.abc import Callable, Iterable, Sequence
 from decimal import Decimal
-from typing import Any, cast
+from typing import Any, NoReturn, cast
 
 import sqlalchemy as sa
 from sqlalchemy.dialects.sqlite.base import SQLiteCompiler
+from sqlalchemy.ext.compiler import compiles
 from sqlalchemy.sql import operators
 from sqlalchemy.sql.elements import ExpressionClauseList, Grouping
 from sqlalchemy.sql.functions import Function
@@ -32,6 +33,7 @@ _SQLITE_DIGITS = 18  # always fits into a 64-bit integer
 _RESCALING_OPERATORS = frozenset(
     {operators.mul, operators.truediv, operators.floordiv, operators.mod}
 )
+_EQUALITY_OPERATORS = frozenset({operators.eq, operators.ne})
 _BOOLEAN_OPERATORS = frozenset({operators.and_, operators.or_})
 
 _MULTI_VALUE_OPERATORS = frozenset(
@@ -60,6 +62,20 @@ _USE_SCALED_INTEGER = (
 )
 
 
+class _RejectedOperand(sa.ColumnElement[Any]):
+    """Postpones the rejection of a comparison until it is part of a statement."""
+
+    inherit_cache = False
+
+    def __init__(self, error: ColumnValueError) -> None:
+        self.error = error
+
+
+@compiles(_RejectedOperand)
+def _reject_operand(element: _RejectedOperand, *_: object, **_options: object) -> NoReturn:
+    raise element.error
+
+
 class _Comparator(sa.types.TypeDecorator.Comparator[Decimal], sa.Numeric.Comparator[Decimal]):
     """Rejects operations that mix or change scales, which give wrong results on SQLite."""
 
@@ -76,8 +92,14 @@ class _Comparator(sa.types.TypeDecorator.Comparator[Decimal], sa.Numeric.Compara
             )
         if op not in _RESCALING_OPERATORS:
             scale = cast("ExactDecimalType", self.type).scale  # no other type has this comparator
-            for element in elements:
-                _check_same_scale(op.__name__, element, scale)
+            try:
+                for element in elements:
+                    _check_same_scale(op.__name__, element, scale)
+            except ColumnValueError as error:
+                if op not in _EQUALITY_OPERATORS:
+                    raise
+                # SQLAlchemy also applies these when it searches a list of columns.
+                return super().operate(op, _RejectedOperand(error), **kwargs)
         return super().operate(op, *other, **kwargs)
 
     reverse_operate = operate

@@ -3,9 +3,11 @@
 Otherwise a transaction that has loaded the root earlier would pass its version check, and overwrite
 the change. Two mechanisms do this, with or without an application:
 
-- The column's ``onupdate`` covers statements on the ``Table``, except during a flush.
+- The column's ``onupdate`` covers statements on the ``Table``.
 - A statement on the class gets ``version + 1`` as a value. SQLAlchemy then increments the version
   of a loaded root, so a stale one stays stale. After an ``onupdate``, it would reload the version.
+
+Neither applies to a statement in a flush listener.
 """
 
 import weakref
@@ -117,6 +119,8 @@ def _advance_in_update(bulk: BulkStatement) -> None:
     statement = bulk.statement
     # With a list of rows, SQLAlchemy checks and advances each version itself.
     if column is None or isinstance(bulk.parameters, list) or not isinstance(statement, sa.Update):
+        return
+    if not _step():
         return
     parameters = bulk.parameters if isinstance(bulk.parameters, Mapping) else {}
     if _includes(column, [*(statement._values or ()), *parameters]):  # noqa: SLF001

@@ -4,6 +4,7 @@ import datetime as dt
 import decimal
 import enum
 import math
+import operator
 from collections.abc import Callable, Iterator
 from decimal import Decimal
 from pathlib import Path
@@ -319,6 +320,16 @@ _OF_ANOTHER_SCALE: dict[str, Callable[[], object]] = {
 def test_numbers_of_another_scale_are_neither_added_nor_compared_in_sql(name: str) -> None:
     with pytest.raises(ColumnValueError, match=r"in SQL with .*, which is "):
         _OF_ANOTHER_SCALE[name]()
+
+
+@pytest.mark.parametrize("compare", [operator.eq, operator.ne])
+def test_an_equality_with_another_scale_is_rejected_only_in_a_statement(compare) -> None:
+    pieces = sa.Column("pieces", sa.Integer)
+    comparison = compare(_PRICE, pieces)
+
+    assert bool(comparison) is (compare is operator.ne)
+    with pytest.raises(ColumnValueError, match="in SQL with pieces, which is "):
+        sa.select(comparison).compile()
 
 
 def test_numbers_of_the_same_scale_are_added_and_compared_in_sql() -> None:

@@ -11,7 +11,7 @@ from sqlalchemy.orm.exc import StaleDataError
 
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_app import AggregateRoot, Application, Versioned, invariant
-from pragmatic_ddd_sqlalchemy import map_aggregate
+from pragmatic_ddd_sqlalchemy import ExactDecimalType, map_aggregate
 from tests.support.databases import EVERY_DATABASE, own_database
 
 UNCHECKED = {"pragmatic_ddd_skip_invariants": True}
@@ -28,6 +28,7 @@ class Product(Base, Versioned, AggregateRoot, name="bulk.product"):
     kind = orm.mapped_column(sa.String(10))
     stock = orm.mapped_column(sa.Integer)
     price = orm.mapped_column(sa.Integer)
+    cost = orm.mapped_column(ExactDecimalType(12, 2))
     is_edited = orm.mapped_column(sa.Boolean, default=False, onupdate=True)
 
 
@@ -203,6 +204,19 @@ def test_a_flush_listener_can_maintain_a_counter_of_a_loaded_root(session):
 
     session.connection().execute(count)
     assert versions(session, Product)[0] == 4
+
+
+@pytest.mark.parametrize("moment", ["before_flush", "after_flush"])
+def test_a_flush_listener_can_update_the_class_of_a_loaded_root(session, moment):
+    count = restock(Product).execution_options(synchronize_session=False)
+    sa.event.listen(session, moment, lambda *_: session.execute(count))
+    product = session.get(Product, 1)
+    for price in (1, 2):
+        product.price = price
+        session.flush()
+
+    stored = sa.select(Product.stock, Product.version).filter_by(id=1)
+    assert session.execute(stored).one() == (210, 3)
 
 
 def test_a_new_root_with_a_post_update_has_version_1(session):
