@@ -7,7 +7,7 @@ the change. Two mechanisms do this, with or without an application:
 - A statement on the class gets ``version + 1`` as a value. SQLAlchemy then increments the version
   of a loaded root, so a stale one stays stale. After an ``onupdate``, it would reload the version.
 
-Neither applies to a statement in a flush listener.
+A statement in a flush listener keeps the version.
 """
 
 import weakref
@@ -120,21 +120,22 @@ def _advance_in_update(bulk: BulkStatement) -> None:
     # With a list of rows, SQLAlchemy checks and advances each version itself.
     if column is None or isinstance(bulk.parameters, list) or not isinstance(statement, sa.Update):
         return
-    if not _step():
-        return
+    # A step of 0 is assigned too. After the onupdate, a stale root would reload its version.
+    step = _step()
     parameters = bulk.parameters if isinstance(bulk.parameters, Mapping) else {}
     if _includes(column, [*(statement._values or ()), *parameters]):  # noqa: SLF001
         return
     if bulk.mapper.local_table is not column.table:
-        _advance_in_base_table(bulk, column, parameters)
+        if step:
+            _advance_in_base_table(bulk, column, parameters)
         return
     name = bulk.mapper.get_property_by_column(column).key
     version = getattr(statement.table.entity_namespace, name)
     try:
-        bulk.statement = statement.values({version: version + 1})
+        bulk.statement = statement.values({version: version + step})
     except sa.exc.InvalidRequestError:  # it has ordered_values(), so the onupdate must do
         return
-    if bulk.option(_SYNCHRONIZE, "auto") == "auto" and _has_loaded_roots(bulk):
+    if step and bulk.option(_SYNCHRONIZE, "auto") == "auto" and _has_loaded_roots(bulk):
         # Evaluated in Python, the WHERE clause could match a stale root, and make it look current.
         bulk.options = {**bulk.options, _SYNCHRONIZE: "fetch"}
 
@@ -204,11 +205,12 @@ def _advance_in_upsert(bulk: BulkStatement) -> None:
     advanced = dict(values)
     target = next((target for target in advanced if _includes(column, [target])), column.key)
     given = advanced.get(target)
+    next_version = column + _step()
     if given is None:
-        advanced[target] = column + 1
+        advanced[target] = next_version
     elif isinstance(given, sa.Column) and isinstance(given.table, sa.Alias):
         # An upsert of all columns takes the version of the new row, which is 1 by default.
-        advanced[target] = sa.case((given > column, given), else_=column + 1)
+        advanced[target] = sa.case((given > column, given), else_=next_version)
     else:
         return
     clause = clause._clone()  # noqa: SLF001

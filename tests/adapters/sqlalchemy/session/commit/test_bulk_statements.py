@@ -219,6 +219,27 @@ def test_a_flush_listener_can_update_the_class_of_a_loaded_root(session, moment)
     assert session.execute(stored).one() == (210, 3)
 
 
+def test_an_update_in_a_flush_listener_does_not_make_a_stale_root_current(app, session):
+    product = session.get(Product, 1)
+    with app.session() as other:
+        other.get(Product, 1).price = 1
+        other.commit()
+    sa.event.listen(session, "before_flush", lambda *_: session.execute(restock(Product)))
+    product.price = 2
+
+    with pytest.raises(StaleDataError):
+        session.flush()
+
+
+def test_an_upsert_in_a_flush_listener_keeps_the_version(session):
+    statement = upsert(session, stock=5)
+    sa.event.listen(session, "before_flush", lambda *_: session.execute(statement))
+    session.get(Product, 1).price = 1
+    session.flush()
+
+    assert versions(session, Product)[0] == 2
+
+
 def test_a_new_root_with_a_post_update_has_version_1(session):
     session.add(Customer(id=1, address=Address(id=1)))
     session.commit()
