@@ -10,6 +10,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import sessionmaker
 
 from pragmatic_ddd import DomainEvent
+from pragmatic_ddd.application.background import periodic
 from pragmatic_ddd.application.outbox import RelayService
 from pragmatic_ddd.errors import (
     EventSerializationError,
@@ -18,6 +19,7 @@ from pragmatic_ddd.errors import (
     UnitOfWorkError,
 )
 from pragmatic_ddd.ports.timers import TimerKind
+from pragmatic_ddd_app.runtime import timer_loop
 from pragmatic_ddd_sqlalchemy import (
     SqlAlchemyOutbox,
     SqlAlchemyOutboxStore,
@@ -47,6 +49,7 @@ from tests.support.durable.workflow import (
 )
 from tests.support.sqlalchemy.statements import statements_of
 from tests.support.waiting import eventually
+from tests.support.warning_codes import warning_codes
 
 
 def add(app, *names, number=1, **when):
@@ -203,10 +206,26 @@ def test_an_unreadable_timer_is_kept_and_blocks_no_other(app, database, caplog):
     assert "timer 'b' of durable.parcel '1' cannot fire" in caplog.text
 
 
-def test_the_timer_of_a_renamed_event_is_reported_until_an_alias_is_added(app, new_engine, caplog):
+def test_a_timer_that_became_overdue_before_the_start_is_not_reported(app, new_engine, caplog):
+    add(app, "old")
+    past = dt.datetime.now(dt.UTC) - HOUR
+    change(app.engine, TABLES.timers, due_at=past, fire_at=past)
+
+    # This process cannot fire it, like a worker that still waits for its broker.
+    with an_app(new_engine(), events=[Echo]) as starting:
+        eventually(lambda: "1 overdue" in str(starting.health()))
+
+    assert "overdue-timers" not in warning_codes(caplog)
+
+
+def test_the_timer_of_a_renamed_event_is_reported_until_an_alias_is_added(
+    app, new_engine, caplog, monkeypatch
+):
     class Renamed(DomainEvent, name="durable.renamed", aliases=("durable.step",)):
         label: str
 
+    monkeypatch.setattr(timer_loop, "_GRACE_SECONDS", 0.1)
+    monkeypatch.setattr(periodic, "_MEASURE_INTERVAL", 50 * MILLISECOND)
     add(app, "old")
     past = dt.datetime.now(dt.UTC) - HOUR
     change(app.engine, TABLES.timers, due_at=past, fire_at=past)
