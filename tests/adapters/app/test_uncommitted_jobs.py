@@ -104,14 +104,29 @@ def test_a_change_that_is_already_committed_does_not_count(app):
             session.close()
 
 
-def test_a_command_does_not_fail_after_its_commit(app, caplog):
+def test_a_job_after_the_commit_of_a_command_is_rejected(app, caplog):
     def rename(_command: SendMail, session: orm.Session):
-        session.get_one(Member, 1).name = "Ann"
+        session.get_one(Member, 1).name += "Ann"
         sa.event.listen(session, "after_commit", lambda _: enqueue(session, SendMail()))
 
-    app.execute(rename, SendMail())
+    with pytest.raises(UnitOfWorkError, match="its session never commits again"):
+        app.execute(rename, SendMail())
 
-    assert warning_codes(caplog) == ["events-discarded"]
+    with app.session() as session:
+        assert session.get_one(Member, 1).name == "Ann"
+    assert (warning_codes(caplog), app.engine.pool.checkedout()) == ([], 0)
+
+
+def test_a_job_after_the_savepoint_of_a_nested_command_is_stored(app):
+    def request(_command: SendMail, session: orm.Session):
+        sa.event.listen(session, "after_commit", lambda _: enqueue(session, SendMail()), once=True)
+
+    def outer(command: SendMail, _session: orm.Session):
+        app.execute(request, command)
+
+    app.execute(outer, SendMail())
+
+    assert app.store.backlog().pending == 1
 
 
 @pytest.mark.usefixtures("app")
