@@ -143,12 +143,16 @@ def erase(
 
     The database user needs SELECT and UPDATE on the outbox, the archive and the `durable_…` tables,
     DELETE on `durable_timer`, `durable_cancellation` and `durable_queue`, and INSERT on the last.
+    On MySQL and MariaDB, a user without grants on the `durable_…` tables can erase only in an
+    outbox that is wired by hand, and needs SELECT on `outbox_destination`.
     """
     with opened(app, database, table) as target, _checking_arguments():
+        history = HistoryOperations(target.subscribers(group))
         if target.app is not None:  # MySQL hides a table without a grant, which would be left out
             target.require(*target.subscribers().tables)
+            history = target.app.history if group is None else history
         run = functools.partial(
-            HistoryOperations(target.subscribers(group)).erase,
+            history.erase,
             aggregate_type,
             by=login_name() if by is None else by,
             reason=reason,

@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.adapters.app.runtime.own_work.service import execute
 from tests.adapters.app.runtime.own_work.test_grants import (
     database,
     engine_with,
@@ -14,6 +15,12 @@ from tests.support.durable.service import HOUR, rows
 __all__ = ["database", "engine_with", "own_mariadb"]
 
 pytestmark = pytest.mark.filterwarnings("ignore:'click[.]:DeprecationWarning")
+
+on_mariadb = pytest.mark.parametrize(
+    "database",
+    [pytest.param("mariadb", marks=[pytest.mark.service("mariadb"), pytest.mark.slow])],
+    indirect=True,
+)
 
 
 @pytest.fixture
@@ -37,6 +44,31 @@ def test_an_erasure_fails_if_it_cannot_reach_the_cancelled_timers(receipts, engi
 
     assert len(rows(receipts.app.engine, "SELECT payload FROM durable_cancellation")) == 1
     result.assert_error(1, "durable_cancellation")
+
+
+@on_mariadb
+def test_an_erasure_does_not_pass_over_a_hidden_table(receipts, database, engine_with, cli):
+    receipts.enqueue(SendReceipt(aggregate_id="ann", order_id=1))
+    receipts.work()
+
+    def erase(*tables):
+        engine = engine_with(dict.fromkeys(tables, "SELECT, INSERT, UPDATE, DELETE"))
+        url = engine.url.render_as_string(hide_password=False)
+        return cli("history erase shop.send-receipt ann --reason r --yes --json --database", url)
+
+    def hidden_in(result):
+        return [place for place in result.json["not_erased"] if "no grant" in place]
+
+    erase("outbox_message").assert_error(1, "outbox_destination")
+    erase("outbox_message", "outbox_destination").assert_error(1, "durable_")
+    [archive] = hidden_in(erase(*(table.name for table in receipts.app.tables)))
+    assert "archive" in archive
+    assert hidden_in(erase("*")) == []
+
+    execute(database, "UPDATE outbox_destination SET consumer_group = NULL")  # wired by hand
+    assert hidden_in(erase("outbox_message", "outbox_destination")) == [archive]
+    execute(database, "DELETE FROM outbox_destination")
+    assert len(hidden_in(erase("outbox_message", "outbox_destination"))) == 2
 
 
 @on_servers

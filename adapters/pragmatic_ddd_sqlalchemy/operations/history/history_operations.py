@@ -18,6 +18,10 @@ from pragmatic_ddd.domain.typed_ids import (
 )
 from pragmatic_ddd_sqlalchemy.operations.history.aggregate_rows import AggregateSearch
 from pragmatic_ddd_sqlalchemy.operations.history.erasure import Erasure, ErasureReport
+from pragmatic_ddd_sqlalchemy.operations.history.hidden_tables import (
+    HiddenTables,
+    find_hidden_tables,
+)
 from pragmatic_ddd_sqlalchemy.operations.history.timeline import (
     Timeline,
     read_timeline,
@@ -139,7 +143,10 @@ class HistoryOperations:
         check_non_blank("reason", reason)
         check_type("discard_unfinished", discard_unfinished, bool)
         check_type("dry_run", dry_run, bool)
-        search = attrs.evolve(search, requires_durable=self._has_durable_tables)
+        hidden = HiddenTables(requires_durable=True)
+        if not self._has_durable_tables:
+            hidden = find_hidden_tables(self._rows, self._transactions)
+        search = attrs.evolve(search, requires_durable=hidden.requires_durable)
         search, other_ids = self._as_stored(search)
         erasure = Erasure(
             search=search,
@@ -149,6 +156,7 @@ class HistoryOperations:
             discards_unfinished=discard_unfinished,
         )
         report = erasure.run(dry_run=dry_run)
+        report = attrs.evolve(report, not_erased=(*hidden.not_erased, *report.not_erased))
         if other_ids:
             others = f"the rows with another spelling of this UUID: {_listed(other_ids)}"
             report = attrs.evolve(report, not_erased=(others, *report.not_erased))
