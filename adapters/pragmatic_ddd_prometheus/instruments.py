@@ -3,9 +3,9 @@
 - An age is 0 if nothing waits.
 - The label ``path`` is ``eager``, ``relay``, or ``direct`` for a send without the outbox.
 - If a process or a Prometheus job has several outboxes, name each, as in
-  ``PrometheusMetrics(outbox="orders")``. If outboxes share a name, a subscriber's gauges show the
-  highest value among those that run in a process. In multiprocess mode, that is the process that
-  has measured last.
+  ``PrometheusMetrics(outbox="orders")``. If outboxes share a name, the gauges show the highest
+  value among those that run in a process, and the earliest time of a last round. In multiprocess
+  mode, that is the process that has measured last.
 - Combine gauges with ``max``, not ``sum``. Each relay measures the whole outbox every 30 s, and
   each worker its group, sagas and timers every 10 s. Both do so less often if that is slow. All
   roles report timers. Gauges freeze in a database outage and vanish with their processes, so also
@@ -26,6 +26,7 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
 from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.ports.metrics import PublishPath
+from pragmatic_ddd_prometheus.shared_gauges import SharedGauges
 from pragmatic_ddd_prometheus.subscriber_gauges import SubscriberGauges
 
 _misuse = MisuseLog(__name__)
@@ -156,6 +157,7 @@ class Instruments:
             "Time spent waiting for a rate limit. It is added when the wait begins.",
             ["subscriber"],
         )
+        self.shared_gauges = SharedGauges()
         self.subscriber_gauges = SubscriberGauges(gauge)
         self.timers_fired = counter(
             "timers_fired",

@@ -9,6 +9,7 @@ import collections
 import datetime as dt
 import math
 import os
+import time
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -16,6 +17,7 @@ from prometheus_client import (
     CONTENT_TYPE_LATEST,
     REGISTRY,
     CollectorRegistry,
+    Gauge,
     generate_latest,
     values,
 )
@@ -96,15 +98,13 @@ class PrometheusMetrics(IEventMetrics):
         self._instruments.relay_errors.inc()
 
     def backlog(self, backlog: Backlog) -> None:
+        instruments = self._instruments
         for state in ("pending", "processing", "failed"):
-            self._instruments.backlog.labels(self._outbox, state).set(getattr(backlog, state))
-        age = backlog.oldest_unsent_age.total_seconds()
-        self._instruments.oldest_unsent_age.labels(self._outbox).set(age)
-        failing_age = backlog.oldest_failing_age.total_seconds()
-        self._instruments.oldest_failing_age.labels(self._outbox).set(failing_age)
-        self._instruments.unconfirmed.labels(self._outbox).set(backlog.unconfirmed)
-        lag = backlog.oldest_unconfirmed_age.total_seconds()
-        self._instruments.cdc_lag.labels(self._outbox).set(lag)
+            self._set(instruments.backlog, getattr(backlog, state), state)
+        self._set(instruments.oldest_unsent_age, backlog.oldest_unsent_age.total_seconds())
+        self._set(instruments.oldest_failing_age, backlog.oldest_failing_age.total_seconds())
+        self._set(instruments.unconfirmed, backlog.unconfirmed)
+        self._set(instruments.cdc_lag, backlog.oldest_unconfirmed_age.total_seconds())
 
     def sends_confirmed(self, confirmed: Sequence[Delivered], path: PublishPath) -> None:
         """Record the latency and the retries of sent outbox messages."""
@@ -121,7 +121,8 @@ class PrometheusMetrics(IEventMetrics):
 
     def relay_round_finished(self) -> None:
         """Record the time of a relay round."""
-        self._instruments.last_round.labels(self._outbox).set_to_current_time()
+        series = self._instruments.last_round.labels(self._outbox)
+        self._instruments.shared_gauges.set(series, time.time(), worst=min)
 
     def event_discarded(self, event_type: str) -> None:
         """Count a message that no consumer was bound to."""
@@ -174,14 +175,14 @@ class PrometheusMetrics(IEventMetrics):
     ) -> None:
         """Record the overdue timers, and the instances of the sagas that this process runs."""
         del outbox  # the table's name; the label is that of the other gauges
-        instruments, label = self._instruments, self._outbox
-        instruments.timers_overdue.labels(label).set(timers.overdue)
-        instruments.oldest_overdue_age.labels(label).set(timers.oldest_overdue_age.total_seconds())
+        instruments = self._instruments
+        self._set(instruments.timers_overdue, timers.overdue)
+        self._set(instruments.oldest_overdue_age, timers.oldest_overdue_age.total_seconds())
         for saga in sagas:  # an omitted saga keeps its values, because a relay reports none
-            instruments.sagas.labels(label, saga.name, "running").set(saga.running)
-            instruments.sagas.labels(label, saga.name, "waiting").set(saga.waiting)
+            self._set(instruments.sagas, saga.running, saga.name, "running")
+            self._set(instruments.sagas, saga.waiting, saga.name, "waiting")
             age = saga.oldest_running_age.total_seconds()
-            instruments.oldest_saga_age.labels(label, saga.name).set(age)
+            self._set(instruments.oldest_saga_age, age, saga.name)
 
     def saga_event_ignored(self, saga: str, event_type: str, reason: IgnoreReason) -> None:
         """Count an event that reached no saga method."""
@@ -191,6 +192,9 @@ class PrometheusMetrics(IEventMetrics):
     def message_unrecognized(self, group: str) -> None:
         """Count a message that is neither a CloudEvent nor recognized by a decoder."""
         self._instruments.unrecognized.labels(group).inc()
+
+    def _set(self, gauge: Gauge, value: float, *labels: str) -> None:
+        self._instruments.shared_gauges.set(gauge.labels(self._outbox, *labels), value)
 
 
 def _multiprocess_registry() -> CollectorRegistry | None:

@@ -1,8 +1,9 @@
 """A no-op metrics implementation, and calls to ``IEventMetrics`` that never raise."""
 
+import contextlib
 import datetime as dt
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextvars import ContextVar
 
 import attrs
@@ -16,8 +17,21 @@ from pragmatic_ddd.ports.timers import IgnoreReason, SagaBacklog, TimerBacklog, 
 _logger = get_logger(__name__)
 
 
-# Set while an application reports its subscribers' backlogs, but not in a program's own call.
-measuring_thread: ContextVar[threading.Thread | None] = ContextVar("measuring_thread", default=None)
+@attrs.define(eq=False)
+class _RelayRun:
+    """Identifies a relay, whose thread outlives it if the program has called ``run``."""
+
+    thread: threading.Thread = attrs.field(factory=threading.current_thread)
+    has_ended: bool = False
+
+    def is_alive(self) -> bool:
+        return not self.has_ended and self.thread.is_alive()
+
+
+type Measurer = threading.Thread | _RelayRun
+
+# Set while a running application or relay reports its gauges, but not in a program's own call.
+current_measurer: ContextVar[Measurer | None] = ContextVar("current_measurer", default=None)
 
 
 @attrs.frozen
@@ -62,6 +76,17 @@ def report_confirmed(
 def wants_confirmed(metrics: IEventMetrics) -> bool:
     """Return whether ``report_confirmed`` has any effect."""
     return callable(getattr(type(metrics), "sends_confirmed", None))
+
+
+@contextlib.contextmanager
+def measuring_relay() -> Iterator[None]:
+    """Attribute the block's measurements to one relay, which stops at the end of the block."""
+    run = _RelayRun()
+    try:
+        with current_measurer.set(run):
+            yield
+    finally:
+        run.has_ended = True
 
 
 def report_round(metrics: IEventMetrics) -> None:
@@ -118,11 +143,8 @@ def report_subscriber_backlogs(
     metrics: IEventMetrics, group: str, backlogs: Sequence[SubscriberBacklog]
 ) -> None:
     """Call ``subscriber_backlogs`` if the class of ``metrics`` defines it."""
-    token = measuring_thread.set(threading.current_thread())
-    try:
+    with current_measurer.set(threading.current_thread()):
         _call_optional(metrics, "subscriber_backlogs", group, backlogs)
-    finally:
-        measuring_thread.reset(token)
 
 
 def report_timer_fired(
@@ -136,7 +158,8 @@ def report_timer_backlogs(
     metrics: IEventMetrics, outbox: str, timers: TimerBacklog, sagas: Sequence[SagaBacklog]
 ) -> None:
     """Call ``timer_backlogs`` if the class of ``metrics`` defines it."""
-    _call_optional(metrics, "timer_backlogs", outbox, timers, sagas)
+    with current_measurer.set(threading.current_thread()):
+        _call_optional(metrics, "timer_backlogs", outbox, timers, sagas)
 
 
 def report_saga_ignored(

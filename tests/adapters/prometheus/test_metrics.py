@@ -2,6 +2,7 @@
 
 import contextlib
 import datetime as dt
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from logging import WARNING
@@ -10,13 +11,14 @@ import pytest
 from prometheus_client import CollectorRegistry
 from prometheus_client.parser import text_string_to_metric_families
 
+from pragmatic_ddd import DomainEvent
 from pragmatic_ddd.application.metrics import NoMetrics, report_discarded, report_skipped
 from pragmatic_ddd.application.outbox import OutboxRelay, OutboxRelayConfig
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports import Backlog, Delivered, FailedTry, PublishPath
 from pragmatic_ddd.ports.deliveries import SubscriberBacklog
 from pragmatic_ddd.ports.timers import IgnoreReason, SagaBacklog, TimerBacklog, TimerKind
-from pragmatic_ddd_local import InMemoryEventManager
+from pragmatic_ddd_local import InMemoryEventManager, InMemoryOutboxStore
 from pragmatic_ddd_prometheus import PrometheusMetrics
 from pragmatic_ddd_sqlalchemy import outbox_message
 from tests.adapters.app.shop import Order, Paid, an_app, database
@@ -319,6 +321,88 @@ def test_unnamed_applications_report_their_highest_value(shares_the_object, tmp_
         assert measure(create_app(engines["us"])) == 0
 
     assert [record.message for record in caplog.records if record.levelno >= WARNING] == []
+
+
+def test_a_healthy_unnamed_outbox_does_not_hide_a_stuck_one(tmp_path, metrics):
+    may_send = threading.Event()
+    measured = set()
+
+    class Watched(PrometheusMetrics):
+        def backlog(self, backlog):
+            super().backlog(backlog)
+            measured.add((self, "backlog"))
+            if backlog.failed:
+                may_send.wait(60)  # this relay finishes no more rounds
+
+        def timer_backlogs(self, outbox, timers, sagas):
+            super().timer_backlogs(outbox, timers, sagas)
+            measured.add((self, "timers"))
+
+    def start(engine):
+        watched = Watched(metrics.registry)
+        app = an_app(engine, metrics=watched)
+        app.subscriber("mail")(_accept)
+        stack.enter_context(app)
+        eventually(lambda: {(watched, "backlog"), (watched, "timers")} <= measured)
+        return app
+
+    def problems():
+        return total(metrics, "outbox_backlog", state="failed"), total(metrics, "timers_overdue")
+
+    with contextlib.ExitStack() as stack:
+        (tmp_path / "us").mkdir()
+        stuck_engine = stack.enter_context(database("sqlite", tmp_path))
+        healthy_engine = stack.enter_context(database("sqlite", tmp_path / "us"))
+        add_dead_letter_and_unknown_timer(stuck_engine)
+        stuck = start(stuck_engine)
+        stack.callback(may_send.set)
+        stuck_at = time.time()
+        healthy = start(healthy_engine)
+
+        assert problems() == (1, 1)
+        assert total(metrics, "relay_last_round_timestamp_seconds") <= stuck_at
+
+        may_send.set()
+        stuck.shutdown()
+        healthy.shutdown()
+        start(healthy_engine)
+
+        assert problems() == (0, 0)
+        assert total(metrics, "relay_last_round_timestamp_seconds") > stuck_at
+
+
+def add_dead_letter_and_unknown_timer(engine):
+    class Unknown(DomainEvent, name="metrics.unknown"):
+        pass
+
+    app = an_app(engine, events=[Paid, Unknown], roles=[])
+    with app.session() as session, session.begin():
+        session.add(Order(id=1).pay(5))
+        app.outbox.recorder(session).schedule_event(
+            "order", "1", Unknown(aggregate_id="1"), name="unknown", after=dt.timedelta()
+        )
+    with engine.begin() as connection:
+        connection.exec_driver_sql("UPDATE outbox_message SET status = 'FAILED'")
+    app.store.close()
+
+
+def test_a_relay_that_has_returned_from_run_leaves_the_gauges_to_the_others(tmp_path, metrics):
+    class Stopping(PrometheusMetrics):
+        def backlog(self, backlog):
+            super().backlog(backlog)
+            relay.stop()
+
+    with database("sqlite", tmp_path) as engine:
+        app = an_app(engine, metrics=metrics)
+        app.subscriber("mail")(_accept)
+        store = InMemoryOutboxStore()
+        relay = OutboxRelay(
+            store=store, publisher=NoPublisher(), metrics=Stopping(metrics.registry)
+        )
+        relay.run()
+        stopped_at = time.time()
+        with app:
+            eventually(lambda: total(metrics, "relay_last_round_timestamp_seconds") > stopped_at)
 
 
 def test_a_subscriber_that_one_shard_removes_keeps_the_gauges_of_the_other(metrics):
