@@ -1,17 +1,16 @@
 """Rejects the rows that a rebuild would delete without recreating them, or would fail to delete.
 
-It sees only the statements that SQLAlchemy builds on the application's engine, inside a handler, so
-it misses textual SQL.
+It sees only the statements on the application's engine, inside a handler. It checks textual SQL
+only for a read model that selects a schema with SQL.
 """
 
 import re
 from collections.abc import Callable, Mapping, Sequence
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 
 import sqlalchemy as sa
 from sqlalchemy import orm
 
-from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.diagnosis import Problem
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_app.declarations.subscription import Subscription
@@ -22,8 +21,7 @@ from pragmatic_ddd_sqlalchemy.read_models.definition import ReadModel
 from pragmatic_ddd_sqlalchemy.read_models.emptying import IS_EMPTYING
 from pragmatic_ddd_sqlalchemy.read_models.table_names import TableName
 from pragmatic_ddd_sqlalchemy.session.structure.children import registry_mappers
-
-_misuse = MisuseLog(__name__)
+from pragmatic_ddd_sqlalchemy.store.inserts import TableLocation
 
 _SHARED_TABLE_FIX = (
     "give the read model a table of its own; list the other classes too only if it has written all "
@@ -38,6 +36,7 @@ _SELECTS_SCHEMA = re.compile(
     r"|SELECT\s+set_config\(\s*'search_path')",
     re.IGNORECASE,
 )
+_WRITES_TO = r"\b(INTO|UPDATE|DELETE\s+FROM)\s+[`\"]?{}(?![`\"]?[\w.])"
 
 
 def shared_table_problems(declared: Sequence[Subscription]) -> list[Problem]:
@@ -87,7 +86,12 @@ class TableOwnership:
             TableName.of(table, options): model.name for model in models for table in model.tables
         }
         self._allowed: set[tuple[str, TableName]] = set()
-        self._misuse = _misuse.scoped()
+        self._tables = {
+            model.name: [TableLocation(wiring.store.engine, table) for table in model.tables]
+            for model in models
+        }
+        self._selecting: set[str] = set()  # the read models that have selected a schema with SQL
+        self._rebuilt_schemas: dict[TableLocation, str | None] = {}
 
     def watch(
         self,
@@ -118,24 +122,37 @@ class TableOwnership:
                 "subscriber a table of its own, or handle its events in the read model"
             )
         if not owners and subscriber in namesakes.values():
-            raise SubscriptionError(
-                f"read model {subscriber!r} writes to {changed}, but a rebuild empties its tables "
-                f"only in their declared schema, and would apply events twice: {_OTHER_SCHEMA_FIX}"
-            )
+            raise _other_schema_error(subscriber, changed)
         self._allowed.add((subscriber, changed))
 
-    def check_sql(self, subscriber: str, sql: str) -> None:
-        """Warn if a read model selects a schema, which may well be the one that a rebuild uses."""
-        own_tables = [table for table, name in self._owners.items() if name == subscriber]
-        if any(table.schema is None for table in own_tables):
-            self._misuse.once("read-model-other-schema", subscriber).warn(
-                "read model %r selects a schema with %r, but a rebuild empties its tables only in "
-                "their declared schema, and would apply events twice in any other: do not rebuild "
-                "it; %s",
-                subscriber,
-                sql[:200],
-                _OTHER_SCHEMA_FIX,
-            )
+    def check_sql(self, subscriber: str, sql: str, connection: sa.Connection) -> None:
+        """Reject a read model's write that ``search_path`` or ``USE`` leads to a namesake."""
+        if subscriber not in self._tables:
+            return
+        if _SELECTS_SCHEMA.match(sql):
+            self._selecting.add(subscriber)
+        elif subscriber in self._selecting:
+            for location in self._tables[subscriber]:
+                if re.search(_WRITES_TO.format(re.escape(location.table.name)), sql, re.IGNORECASE):
+                    self._check_schema(subscriber, location, connection)
+
+    def _check_schema(
+        self, subscriber: str, location: TableLocation, connection: sa.Connection
+    ) -> None:
+        if location not in self._rebuilt_schemas:
+            # In the handler's context, a listener of the engine could select the tenant again.
+            self._rebuilt_schemas[location] = Context().run(location.resolve_for_store)
+        rebuilt = self._rebuilt_schemas[location]
+        # If the table is missing, the load of past events reports that, and applies none twice.
+        if rebuilt is not None and (written := location.resolve(connection)) not in (None, rebuilt):
+            raise _other_schema_error(subscriber, TableName(written, location.table.name))
+
+
+def _other_schema_error(read_model: str, changed: TableName) -> SubscriptionError:
+    return SubscriptionError(
+        f"read model {read_model!r} writes to {changed}, but a rebuild empties its tables only in "
+        f"their declared schema, and would apply events twice: {_OTHER_SCHEMA_FIX}"
+    )
 
 
 _running: ContextVar[tuple[TableOwnership, str] | None] = ContextVar("table_writer", default=None)
@@ -157,8 +174,8 @@ def _check_statement(
         ownership.check_write(subscriber, TableName.of(table, execution_options), connection)
 
 
-def _check_sql(_connection: sa.Connection, _cursor: object, sql: str, *_: object) -> None:
+def _check_sql(connection: sa.Connection, _cursor: object, sql: str, *_: object) -> None:
     running = _running.get()
-    if running is not None and _SELECTS_SCHEMA.match(sql):
+    if running is not None:
         ownership, subscriber = running
-        ownership.check_sql(subscriber, sql)
+        ownership.check_sql(subscriber, sql, connection)

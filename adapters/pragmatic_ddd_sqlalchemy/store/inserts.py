@@ -75,7 +75,7 @@ class TableLocation:
         context = schema_of(self.table, connection), default_schema
         if context in self._verified:
             return
-        written, read = self._resolve(connection), self._resolve_for_store()
+        written, read = self.resolve(connection), self.resolve_for_store()
         if written != read:
             name = self.table.name
             source = f"reads {read}.{name}" if read else f"finds no table {name}"
@@ -87,7 +87,8 @@ class TableLocation:
             )
         self._verified.add(context)
 
-    def _resolve_for_store(self) -> str | None:
+    def resolve_for_store(self) -> str | None:
+        """Return the schema in which a new connection of the store finds the table."""
         if (schema := schema_of(self.table, self.engine)) is not None:
             return schema
         # Use a separate pool: the writer may hold the engine's last connection, and pooled
@@ -95,13 +96,14 @@ class TableLocation:
         pool = self.engine.pool.recreate()
         try:
             with sa.Connection(self.engine, pool.connect()) as connection:
-                return self._resolve(connection)
+                return self.resolve(connection)
         except self.engine.dialect.loaded_dbapi.Error as error:
             raise sa.exc.OperationalError(None, None, error) from error
         finally:
             pool.dispose()
 
-    def _resolve(self, connection: sa.Connection) -> str | None:
+    def resolve(self, connection: sa.Connection) -> str | None:
+        """Return the schema in which this connection finds the table."""
         schema = schema_of(self.table, connection)
         if schema is not None:
             return schema

@@ -1,6 +1,7 @@
 """Only a read model writes to its tables, and only in their declared schema."""
 
 import asyncio
+import logging
 
 import pytest
 import sqlalchemy as sa
@@ -55,7 +56,7 @@ def add_sale(_event: Step, session: orm.Session) -> None:
 
 
 def warnings_in(caplog):
-    return [record.message for record in caplog.records if "table_ownership" in record.name]
+    return [record.message for record in caplog.records if record.levelno >= logging.WARNING]
 
 
 def errors(database):
@@ -154,26 +155,51 @@ def test_event_of_a_read_model_cannot_bypass_the_outbox(database, new_engine, ha
 
 
 @on_postgresql
-@pytest.mark.parametrize("route", ["schema_translate_map", "search_path"])
-def test_write_to_the_table_of_a_tenant_is_reported(
-    database, new_engine, caplog, metadata, other_schema, *, route
-):
+@pytest.mark.parametrize("route", ["schema_translate_map", "search_path", "search_path and text"])
+def test_write_to_the_table_of_a_tenant_fails(database, new_engine, metadata, other_schema, route):
     Note.__table__.to_metadata(metadata, schema=other_schema).create(database)
     default_schema = sa.inspect(database).default_schema_name
 
     def add_for_tenant(event: Step, session: orm.Session) -> None:
-        if route == "search_path":
+        if route.startswith("search_path"):
             session.execute(sa.text(f"SET LOCAL search_path TO {other_schema}, {default_schema}"))
         else:
             session.connection().execution_options(schema_translate_map={None: other_schema})
-        add_note(event, session)
+        if route.endswith("text"):
+            session.execute(sa.text("""insert into "notes"(label) values ('a1')"""))
+        else:
+            add_note(event, session)
 
     run(service(new_engine(), add_for_tenant, retry=ONCE), "a1")
 
-    is_certain = route == "schema_translate_map"
-    [report] = errors(database) if is_certain else warnings_in(caplog)
-    assert other_schema in report
-    assert len(rows(database, f"SELECT id FROM {other_schema}.notes")) == (0 if is_certain else 1)
+    [error] = errors(database)
+    assert f"writes to {other_schema}.notes" in error
+    assert rows(database, f"SELECT id FROM {other_schema}.notes") == []
+
+
+@on_postgresql
+@pytest.mark.parametrize("has_namesake", [False, True])
+def test_read_model_may_select_a_schema_if_it_writes_to_its_own_table(
+    database, new_engine, caplog, metadata, other_schema, *, has_namesake
+):
+    if has_namesake:
+        Note.__table__.to_metadata(metadata, schema=other_schema).create(database)
+    default_schema = sa.inspect(database).default_schema_name
+
+    def read_from_tenant(event: Step, session: orm.Session) -> None:
+        session.execute(sa.text(f"SET LOCAL search_path TO {other_schema}, {default_schema}"))
+        session.scalars(sa.select(Note.id).with_for_update()).all()
+        if has_namesake:
+            session.execute(sa.text(f"SET LOCAL search_path TO {default_schema}"))
+        add_note(event, session)
+
+    app = service(new_engine(), read_from_tenant, retry=ONCE)
+    run(app, "a1")
+    app.read_models.rebuild("journal")
+    run(app)
+
+    assert rows(database, "SELECT label FROM notes") == [("a1",)]
+    assert warnings_in(caplog) == []
 
 
 @pytest.mark.parametrize(
