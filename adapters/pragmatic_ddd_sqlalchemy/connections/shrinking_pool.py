@@ -78,6 +78,7 @@ class ShrinkingPool:
         self._copies: list[_EngineCopy] = []
         self._call_times = deque([-math.inf], maxlen=_QUIET_CALLS)
         self._has_connected = False
+        self._is_closed = False
         self._shortage = shortage_of(engine)
         self._lock = threading.RLock()  # a signal handler may call the store
 
@@ -117,8 +118,9 @@ class ShrinkingPool:
             return self._remove([copy for copy in self._copies[1:] if not copy.borrowers])
 
     def remove_all(self) -> list[sa.Pool]:
-        """Remove all copies. The caller closes their pools."""
+        """Remove all copies. The caller closes their pools, and running calls close their own."""
         with self._lock:
+            self._is_closed = True
             return self._remove(self._copies)
 
     def _remove(self, copies: list[_EngineCopy]) -> list[sa.Pool]:
@@ -140,6 +142,9 @@ class ShrinkingPool:
                 with self._lock:
                     copy.borrowers -= 1
                     copy.returned_at = time.monotonic()
+                # Disposing of a pool does not close a connection that is returned to it later.
+                if self._is_closed:
+                    copy.engine.pool.dispose()
         finally:
             self._slots.release()
 

@@ -23,6 +23,7 @@ from pragmatic_ddd.testing.faults import ScriptedPublisher, confirms
 from pragmatic_ddd.testing.messages import a_message
 from pragmatic_ddd_local import CountingMetrics
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, create_memory_engine
+from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
 from tests.support import servers
 from tests.support.databases import (
     OutboxDatabase,
@@ -80,6 +81,19 @@ def test_publishing_takes_no_connection_from_requests_while_it_waits_for_the_bro
         assert in_use == [0]
         assert pool.checkedout() == 0
         assert len(publisher.delivered) == 50
+
+
+@pytest.mark.service("postgresql")
+def test_a_connection_that_is_in_use_while_the_pool_closes_is_closed_after_its_call() -> None:
+    pool = StorePool(sa.create_engine(servers.postgresql_url()), is_separate=True)
+
+    def close_during_call(engine):
+        with engine.connect() as connection:
+            pool.close()
+            connection.exec_driver_sql("SELECT 1")
+            return connection.connection.driver_connection
+
+    assert pool.run(close_during_call).closed
 
 
 def _kill_connections(database: OutboxDatabase) -> None:
