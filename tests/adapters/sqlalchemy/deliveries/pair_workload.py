@@ -223,6 +223,9 @@ class Workload:
     def publish(self, app, meters):
         """Commit one reading for each entry, in one transaction."""
         with app.session() as session, session.begin():
+            if session.get_bind().dialect.name != "sqlite":
+                # At MariaDB's default level, the reads below would leave all jobs to the sender.
+                session.connection(execution_options={"isolation_level": "READ COMMITTED"})
             for meter_id in meters:
                 meter = session.get(Meter, meter_id) or Meter(id=meter_id, readings=0)
                 meter.read(session)
