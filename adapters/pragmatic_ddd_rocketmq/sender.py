@@ -43,7 +43,7 @@ from pragmatic_ddd_rocketmq.messages import OutgoingMessage
 from pragmatic_ddd_rocketmq.pool import ConnectionPool, in_background
 from pragmatic_ddd_rocketmq.producer import FIRST_SEND_TIMEOUT, SendReceipt
 from pragmatic_ddd_rocketmq.sender_routes import SenderRoutes
-from pragmatic_ddd_rocketmq.topology import queue_of, unread_queue_error
+from pragmatic_ddd_rocketmq.topology import queue_of, unpinned_error, unread_queue_error
 from pragmatic_ddd_rocketmq_remoting.client import Client
 from pragmatic_ddd_rocketmq_remoting.protocol import RequestCode, Response, request_ids
 from pragmatic_ddd_rocketmq_remoting.routes import Broker, Route
@@ -99,7 +99,8 @@ class _Session:
                 own.append(route)
                 continue
             name, queue = queue_of(route, messages[0].sharding_key)
-            if (error := unread_queue_error(topic, route, name, queue)) is not None:
+            error = unpinned_error(messages[0], route, self.client)
+            if (error := error or unread_queue_error(topic, route, name, queue)) is not None:
                 self.routes.refresh(topic)
                 own.append(error)
                 continue

@@ -8,6 +8,8 @@ The guard needs ``SqlAlchemyOutboxStore``. It misses a topic whose receipts are 
 among the latest, and messages that bypass the outbox, such as broadcasts.
 """
 
+from contextlib import suppress
+
 import attrs
 
 from pragmatic_ddd.application.outbox.sending.send_context import SendContext, current_send
@@ -16,8 +18,9 @@ from pragmatic_ddd.ports.events import Receipt
 from pragmatic_ddd_rocketmq.errors import NoRouteError
 from pragmatic_ddd_rocketmq.messages import OutgoingMessage
 from pragmatic_ddd_rocketmq.producer import SendReceipt
-from pragmatic_ddd_rocketmq.topology import reject_unread_queue
+from pragmatic_ddd_rocketmq.topology import check_route
 from pragmatic_ddd_rocketmq_remoting.client import Client, RemotingError, UnknownTopicError
+from pragmatic_ddd_rocketmq_remoting.protocol import TEMPLATE_TOPIC
 
 
 def receipt_of(receipt: SendReceipt, topic: str) -> Receipt:
@@ -76,15 +79,18 @@ class NativeTopicGuard:
             # The receipt may be that of another thread, which has just created the topic.
             if objection is not None and topic not in self.confirmed_topics:
                 raise objection
+            with suppress(RemotingError):  # without a template, the send creates nothing
+                template = attrs.evolve(self.client.route(TEMPLATE_TOPIC), is_template=True)
+                check_route(message, template, self.client)
         if send.lease_seconds() <= self.send_seconds:
             raise NoRouteError(f"looking up topic {topic} has left too little of the lease")
 
     def _is_missing(self, message: OutgoingMessage) -> bool:
-        """Also reject a queue without a reader, because no route may be cached yet."""
+        """Also check the route, because none may be cached yet."""
         try:
             route = self.client.route(message.topic)
         except RemotingError as error:
             # The send reports unreachable name servers, without which it creates nothing.
             return isinstance(error, UnknownTopicError)
-        reject_unread_queue(message.topic, route, message.sharding_key)
+        check_route(message, route, self.client)
         return False

@@ -5,7 +5,8 @@ of its id's Java hash code. A 5.x proxy makes the same choice, so both adapters 
 aggregate's events without reordering them.
 
 The native client hashes over the queues of the live brokers, so aggregates move when a broker
-stops. An order configuration on the name server pins the list of queues instead.
+stops, as they do for any sender that starts meanwhile. An order configuration on the name server
+pins the list of queues instead. The outbox's events wait until a topic on several brokers has one.
 """
 
 import functools
@@ -23,7 +24,10 @@ import attrs
 from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.events.cluster_health import ClusterHealth
+from pragmatic_ddd.application.events.wire_format import DEAD_LETTER_SUFFIX
+from pragmatic_ddd.application.outbox.sending.send_context import current_send
 from pragmatic_ddd_rocketmq.errors import NoRouteError, RocketMqStartError
+from pragmatic_ddd_rocketmq.messages import OutgoingMessage
 from pragmatic_ddd_rocketmq_remoting import routes
 from pragmatic_ddd_rocketmq_remoting.client import Client, RemotingError
 from pragmatic_ddd_rocketmq_remoting.diagnosis import USE_BUILTIN, hidden_pin, pin_advice
@@ -135,10 +139,30 @@ def unread_queue_error(topic: str, route: Route, name: str, queue: int) -> NoRou
     )
 
 
-def reject_unread_queue(topic: str, route: Route, sharding_key: str) -> None:
-    """Raise ``NoRouteError`` if no consumer can read a key's queue."""
+def unpinned_error(message: OutgoingMessage, route: Route, client: Client) -> NoRouteError | None:
+    """Return why an event must wait, if a stopped broker could move its aggregate."""
+    # Only the outbox can hold a message. Dead letters, delayed copies and broadcasts bypass it.
+    if not (route.lacks_pin and message.needs_order and current_send.get() is not None):
+        return None
+    topic = message.topic
+    if route.is_template:
+        return NoRouteError(
+            f"topic {topic} does not exist, and several brokers could create it at different "
+            "times, which reorders events; run `pragmatic-ddd topics create --broker-name NAME`"
+        )
+    return NoRouteError(
+        f"topic {topic} spans several brokers and is not pinned, so a stopped broker could reorder "
+        "its events; move it to one broker and restart this process, or "
+        f"{pin_advice(topic, route.queues, client)}"
+    )
+
+
+def check_route(message: OutgoingMessage, route: Route, client: Client) -> None:
+    """Raise ``NoRouteError`` if the topic lacks a pin, or no consumer reads the message's queue."""
+    if (error := unpinned_error(message, route, client)) is not None:
+        raise error
     if any(count > route.read_queues.get(name, count) for name, count in route.queues.items()):
-        error = unread_queue_error(topic, route, *queue_of(route, sharding_key))
+        error = unread_queue_error(message.topic, route, *queue_of(route, message.sharding_key))
         if error is not None:
             raise error
 
@@ -150,8 +174,10 @@ def _broker_of(route: Route, sharding_key: str) -> str:
 
 
 def warn_of_unpinned(topic: str, route: Route, client: Client, misuse: MisuseLog) -> None:
-    """Log once if a topic on several brokers is not pinned."""
+    """Log once if a topic on several brokers is not pinned, for the messages that are not held."""
     if len(route.queues) <= 1 or route.is_pinned or misuse.has_logged("unpinned-topic", topic):
+        return
+    if topic.endswith(DEAD_LETTER_SUFFIX):  # dead letters have no order
         return
     if route.may_hide_pin:
         found = hidden_pin(topic, "rocketmq")
@@ -204,13 +230,17 @@ class Routes:
         route = self._routes.get(topic)
         return "" if route is None else _broker_of(route, sharding_key)
 
-    def check_readable(self, topic: str, sharding_key: str) -> None:
-        """Raise ``NoRouteError`` if the cached route shows that a key's queue has no reader."""
-        if (route := self._routes.get(topic)) is not None:
-            reject_unread_queue(topic, route, sharding_key)
+    def check(self, message: OutgoingMessage) -> None:
+        """Raise ``NoRouteError`` if the cached route shows that a message must wait."""
+        if (route := self._routes.get(message.topic)) is not None:
+            check_route(message, route, self._client)
+
+    @functools.cached_property
+    def _client(self) -> Client:
+        return background_client(self.name_servers, self.credentials)
 
     def _refresh(self, topic: str) -> None:
-        client = background_client(self.name_servers, self.credentials)
+        client = self._client
         try:
             route = client.route(topic)
         except RemotingError as error:
@@ -218,7 +248,10 @@ class Routes:
             self._refresh_at[topic] = time.monotonic() + _TIMEOUT_SECONDS
             return
         self.health.add(route.queues)
-        self._routes[topic] = route
+        previous = self._routes.get(topic)
+        # A stopped broker leaves the route, which must not release the waiting events.
+        if previous is None or not previous.lacks_pin or route.lacks_pin or route.is_pinned:
+            self._routes[topic] = route
         warn_of_unpinned(topic, route, client, self._misuse)
         if route.masters and not self._has_probed:
             self._has_probed = True

@@ -89,6 +89,8 @@ class Route:
         down: The names of brokers without a live master. A stopped broker is known only if it has
             a live replica or the topic is pinned to it.
         read_queues: The number of readable queues by broker name, with or without a live master.
+        lacks_pin: Whether the topic certainly spans several brokers without a pin. A proxy's route
+            never shows that, because it omits pins.
         is_template: Whether no live broker has the topic, and these would create it.
     """
 
@@ -97,6 +99,7 @@ class Route:
     masters: Sequence[Broker]
     down: Sequence[str]
     read_queues: Mapping[str, int]
+    lacks_pin: bool
     is_template: bool = False
 
     @property
@@ -163,9 +166,12 @@ def _route(data: Mapping[str, Any]) -> Route:
                 replicas=replica_addresses(addresses),
             )
     writable = {name: _bounded(count) for name, count in counts}
+    # A proxy lists its own address for every broker.
+    is_from_name_server = len({broker.address for broker in masters.values()}) > 1
     return Route(
         queues=writable,
         is_pinned=bool(pinned),
+        lacks_pin=len(writable) > 1 and not pinned and is_from_name_server,
         masters=[masters[name] for name in sorted(masters)],
         down=sorted({*queues, *writable} - masters.keys()),
         read_queues={

@@ -2,14 +2,15 @@
 
 import datetime as dt
 from collections import Counter
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 
 import pytest
 
 from pragmatic_ddd.application.outbox import OutboxRelay, OutboxRelayConfig
 from pragmatic_ddd.errors import EventPublishError, InfrastructureError
 from pragmatic_ddd.ports import OutboxStatus
-from pragmatic_ddd_rocketmq import RocketMqStartError
+from pragmatic_ddd_orjson.java_format import JavaFormat
+from pragmatic_ddd_rocketmq import RocketMqStartError, topology
 from pragmatic_ddd_rocketmq.config import remoting_client
 from pragmatic_ddd_rocketmq.topology import java_hash_code, jump_consistent_hash
 from pragmatic_ddd_rocketmq_remoting.offsets import store_initial_offsets
@@ -131,6 +132,52 @@ def test_an_unpinned_topic_is_reported_with_the_command_that_pins_it(
         assert holds(warns, _DEADLINE)
 
 
+@contextmanager
+def _outbox_with_event(folder, manager):
+    """Yield a function that runs a relay, and returns the event's row."""
+    with outbox_database(sqlite_engine(folder)) as database, manager:
+        store = database.store()
+        relay = OutboxRelay(store=store, publisher=manager)
+        (stored,) = store.store([a_stored_event()])
+
+        def relayed():
+            database.pass_time(dt.timedelta(minutes=10))
+            relay.run_once()
+            return store.find(stored.message.message_id)
+
+        yield relayed
+
+
+@pytest.mark.parametrize("sender", ["builtin", "native"])
+def test_the_events_of_an_unpinned_topic_wait_until_it_is_pinned(
+    cluster, settings, tmp_path, monkeypatch, sender
+):
+    monkeypatch.setattr(topology, "REFRESH_SECONDS", 0)
+    topic = unique("unpinned")
+    cluster.create_topic(topic, *_BROKERS)
+    manager = an_event_manager(topic, sender=sender, **settings)
+
+    with _outbox_with_event(tmp_path, manager) as relayed:
+        advice = f"-m put -t {topic} -v 'broker-a:4;broker-b:4'"
+        assert holds(lambda: advice in str(relayed().last_error), _DEADLINE)
+        entry = relayed()
+        assert (entry.status, entry.attempts) == (OutboxStatus.PENDING, 0)
+
+        cluster.create_topic(topic, *_BROKERS, pinned=True)
+        assert holds(lambda: relayed().status is OutboxStatus.SENT, _DEADLINE)
+
+
+def test_a_topic_in_a_java_format_needs_no_pin(cluster, settings, tmp_path):
+    topic = unique("unpinned")
+    cluster.create_topic(topic, *_BROKERS)
+    manager = an_event_manager(topic, **settings)
+    manager.formats = {topic: JavaFormat({"Paid": OrderPaid}, send_to={OrderPaid: ["ship"]})}
+
+    assert [finding.severity for finding in manager.diagnose([topic])] == ["warning"]
+    with _outbox_with_event(tmp_path, manager) as relayed:
+        assert holds(lambda: relayed().status is OutboxStatus.SENT, _DEADLINE)
+
+
 def test_dead_letters_on_several_brokers_need_the_account(cluster, settings):
     group = unique("warehouse")
     cluster.create_topic(f"{group}-dead-letter", *_BROKERS)
@@ -155,7 +202,7 @@ def test_diagnose_finds_wrong_credentials_and_missing_or_unpinned_topics(cluster
     assert manager.diagnose([topic]) == []
     spread, missing = manager.diagnose([unpinned, "missing"])
     assert f"-m put -t {unpinned} -v 'broker-a:4;broker-b:4'" in spread.fix
-    assert (missing.check, missing.severity) == ("topics", "error")
+    assert (spread.severity, missing.check, missing.severity) == ("error", "topics", "error")
     assert "topic missing does not exist" in missing.problem
     findings = wrong.diagnose([topic])
     assert [finding.check for finding in findings] == ["broker", "broker"]

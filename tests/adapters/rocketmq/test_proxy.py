@@ -5,6 +5,7 @@ import time
 
 import pytest
 
+from pragmatic_ddd.application.outbox import OutboxRelay
 from pragmatic_ddd.application.topic_setup import TopicOptions
 from pragmatic_ddd.errors import (
     EventUnconfirmedError,
@@ -22,6 +23,7 @@ from tests.adapters.rocketmq.letters import ids, no_progress, plant
 from tests.services import remoting
 from tests.services.admin import MessageType
 from tests.services.rocketmq_cluster import QUEUES_PER_BROKER, disposable_cluster
+from tests.support.databases import outbox_database, sqlite_engine
 from tests.support.shops.rocketmq import (
     a_config,
     a_message,
@@ -212,6 +214,21 @@ def test_a_pin_that_the_proxy_hides_is_not_reported_as_missing(cluster, settings
     assert [list(map(type, run_results)) for run_results in results] == [[Receipt] * 2] * 20
     for text in (finding.problem, caplog.text):
         assert "does not report pins" in text
+
+
+def test_the_outbox_does_not_wait_for_a_pin_that_the_proxy_hides(cluster, tmp_path):
+    topic = unique("pinned")
+    cluster.create_topic(topic, "broker-a", "broker-b", pinned=True)
+
+    with (
+        outbox_database(sqlite_engine(tmp_path)) as database,
+        an_event_manager(topic, name_server=cluster.proxy_remoting) as manager,
+    ):
+        store = database.store()
+        store.store([a_stored_event()])
+        relay = OutboxRelay(store=store, publisher=manager)
+
+        assert holds(lambda: relay.run_once().sent, _DEADLINE)
 
 
 def test_diagnose_reports_a_broker_that_could_recreate_a_topic_only_without_the_proxy(

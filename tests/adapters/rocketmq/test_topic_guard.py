@@ -7,6 +7,7 @@ import pytest
 from pragmatic_ddd.application.outbox import EagerOutboxPublisher, OutboxRelay, OutboxRelayConfig
 from pragmatic_ddd.application.topic_setup import TopicOptions
 from pragmatic_ddd.ports import Delivered, OutboxStatus
+from pragmatic_ddd_rocketmq import sender_routes, topology
 from tests.services.rocketmq_cluster import disposable_cluster
 from tests.support.databases import (
     mariadb_engine,
@@ -151,3 +152,48 @@ def test_publishers_keep_the_order_during_a_restart_of_their_broker(cluster, out
     assert entry.status is OutboxStatus.SENT
     assert " at offset 1 " in entry.receipt  # in the queue of the first event
     assert cluster.live_brokers(topic) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+def test_a_topic_that_several_brokers_could_create_waits_for_an_operator(cluster, outbox, sender):
+    topic = unique("new")
+    store = outbox.store()
+    message = store_event(store).message
+    eventually(lambda: cluster.live_brokers("TBW102") == 2, seconds=60)
+
+    with an_event_manager(topic, name_server=cluster.name_server.address, sender=sender) as manager:
+        assert not try_to_send(store, manager)
+        entry = store.find(message.message_id)
+        assert entry.attempts == 0
+        assert "topics create --broker-name" in entry.last_error
+        assert [finding.severity for finding in manager.diagnose([topic])] == ["error"]
+
+        manager.create_topics([topic], TopicOptions(broker_names=["broker-b"]))
+        eventually(lambda: try_to_send(store, manager), seconds=60)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+def test_a_stopped_broker_does_not_release_the_events_of_an_unpinned_topic(
+    cluster, outbox, sender, monkeypatch
+):
+    for module in (sender_routes, topology):
+        monkeypatch.setattr(module, "REFRESH_SECONDS", 0)
+    topic = unique("unpinned")
+    cluster.create_topic(topic, "broker-a", "broker-b")
+    store = outbox.store()
+    message = store_event(store).message
+
+    with an_event_manager(topic, name_server=cluster.name_server.address, sender=sender) as manager:
+        for _ in range(10):
+            assert not try_to_send(store, manager)
+        cluster.brokers["broker-b"].kill()
+        try:
+            eventually(lambda: cluster.live_brokers(topic) == 1, seconds=60)
+            for _ in range(10):
+                assert not try_to_send(store, manager)
+        finally:
+            cluster.brokers["broker-b"].start()
+
+    assert "is not pinned" in store.find(message.message_id).last_error
