@@ -103,6 +103,9 @@ def remove(
     `remove` does not drop jobs in timers or in the outbox, and says how many it leaves. Removing a
     subscriber's last event name also ends its pause, so the command exits with 1 while the outbox
     holds jobs of a paused subscriber. Cancel them first.
+
+    With a broker, it also exits with 1 while the outbox holds jobs that have no other subscriber,
+    because a relay without their class would publish them. Let a worker relay them, or cancel them.
     """
     change = BulkChange("drop", "dropped", dry_run=dry_run, is_confirmed=yes, as_json=as_json)
     with opened(app, database, table) as target:

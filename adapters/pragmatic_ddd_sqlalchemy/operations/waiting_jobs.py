@@ -1,10 +1,12 @@
 """Counts the waiting jobs that only a cancellation drops, so that other commands can say so."""
 
 from collections import Counter
+from collections.abc import Collection
 
 import attrs
 import sqlalchemy as sa
 
+from pragmatic_ddd.application.outbox.destination.identity import NO_BROKER, broker_in
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd.ports.outbox_message import OutboxStatus
 from pragmatic_ddd.ports.timers import TimerKind
@@ -12,6 +14,7 @@ from pragmatic_ddd_sqlalchemy.deliveries.selection import SubscriberSql, by_stat
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
 from pragmatic_ddd_sqlalchemy.operations.filters import FilterSql, MessageFilter
 from pragmatic_ddd_sqlalchemy.statements.table_access import if_readable
+from pragmatic_ddd_sqlalchemy.store.destination import DestinationRow
 
 
 @attrs.frozen(kw_only=True)
@@ -66,3 +69,16 @@ def count_waiting_jobs(
         unsent=count(unsent, outbox),
         stored=count(stored, deliveries),
     )
+
+
+def count_publishable(outbox: sa.Table, names: Collection[str], connection: sa.Connection) -> int:
+    """Count the unsent rows with these names, if the outbox is known to have a broker."""
+    if not names or if_readable(outbox, connection) is None:
+        return 0
+    destination = DestinationRow(outbox).read_if_permitted(connection)
+    if destination is None or broker_in(destination.settled_name) == NO_BROKER:
+        return 0
+    statuses = [OutboxStatus.PENDING, OutboxStatus.PROCESSING, OutboxStatus.FAILED]
+    sql = FilterSql(outbox, connection.dialect)
+    query = sql.select(MessageFilter(statuses=statuses), sa.func.count())
+    return connection.scalar(query.where(outbox.c.event_type.in_(sorted(names)))) or 0
