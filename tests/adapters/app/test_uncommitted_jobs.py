@@ -117,6 +117,23 @@ def test_a_job_after_the_commit_of_a_command_is_rejected(app, caplog):
     assert (warning_codes(caplog), app.engine.pool.checkedout()) == ([], 0)
 
 
+def test_an_aggregates_job_after_the_commit_can_be_saved_by_another_session(app):
+    def rename(_command: SendMail, session: orm.Session):
+        member = session.get_one(Member, 1)
+        member.name += "Ann"
+
+        def save_job(_session):
+            member.collect_event(SendMail(aggregate_id=1))
+            with app.session() as other, other.begin():
+                other.merge(member)
+
+        sa.event.listen(session, "after_commit", save_job)
+
+    app.execute(rename, SendMail())
+
+    assert app.store.backlog().pending == 1
+
+
 def test_a_job_after_the_savepoint_of_a_nested_command_is_stored(app):
     def request(_command: SendMail, session: orm.Session):
         sa.event.listen(session, "after_commit", lambda _: enqueue(session, SendMail()), once=True)
