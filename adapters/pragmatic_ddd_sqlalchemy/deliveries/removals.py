@@ -16,12 +16,15 @@ from pragmatic_ddd_sqlalchemy.statements.table_sql import database_time
 _REMEMBERED_FOR = dt.timedelta(days=30)
 
 
-def removed_names(tables: DurableTables, connection: sa.Connection) -> set[str]:
-    """Return the names that may be those of jobs whose subscription any group has removed."""
+def removed_names(tables: DurableTables, connection: sa.Connection) -> set[str] | None:
+    """Return the names that may be those of jobs whose subscription any group has removed.
+
+    Returns ``None`` if the tables are missing, or the user may not read them.
+    """
     subscriptions = tables.subscriptions
     removals = removal_table(subscriptions.metadata, subscriptions.schema)
     if any(if_readable(table, connection) is None for table in (removals, subscriptions)):
-        return set()
+        return None
     events = sa.select(subscriptions.c.event_type).where(subscriptions.c.is_job == 0)
     removed = set(connection.scalars(sa.select(removals.c.event_type)))
     return removed.difference(connection.scalars(events))

@@ -4,11 +4,14 @@ import contextlib
 import datetime as dt
 
 import pytest
+import sqlalchemy as sa
 
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports.outbox_claim import STORED_RECEIPT
+from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.operations import OutboxOperations, subscriber_operations
 from tests.adapters.app.runtime.own_work.service import Mail, Webhook, sending, service, statuses
+from tests.support.databases import user_with
 from tests.support.durable.service import (
     HOUR,
     PATIENCE,
@@ -16,6 +19,7 @@ from tests.support.durable.service import (
     an_app,
     change,
     on_every_database,
+    on_postgresql,
     publish,
 )
 from tests.support.waiting import eventually
@@ -57,6 +61,23 @@ def test_a_resend_leaves_out_a_removed_job_that_an_aggregate_raised(new_engine, 
     for operations in (later.operations, OutboxOperations(later.store)):
         operations.resend(since=PAST)
         assert statuses(later.engine) == ["SENT", "PENDING"]
+
+
+@on_postgresql
+def test_a_user_who_cannot_read_the_removals_resends_no_such_job(new_engine, later, caplog):
+    with service(new_engine(), [], event_manager=Webhook()) as app:
+        publish(app, "a1", Mail)
+        publish(app, "a2")
+        assert app.wait_until_idle(PATIENCE)
+    remove(later, "mailer")
+
+    with user_with(later.engine, "SELECT, UPDATE ON outbox_message") as url:
+        store = SqlAlchemyOutboxStore(new_engine(url, poolclass=sa.NullPool))
+        OutboxOperations(store).resend(since=PAST)
+        store.close()
+
+    assert statuses(later.engine) == ["SENT", "PENDING"]
+    assert f"left out the messages named {Mail.event_type}" in caplog.text
 
 
 def test_a_declared_event_from_before_the_broker_is_resent_without_its_subscriber(
