@@ -4,9 +4,11 @@ import pytest
 
 from pragmatic_ddd.errors import EventDeserializationError, EventPublishError, OutboxStoreError
 from pragmatic_ddd.testing.messages import delivered
+from pragmatic_ddd_app import enqueue
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, make_sqlite_safe, outbox_table
 from pragmatic_ddd_sqlalchemy.deliveries import appending
 from tests.adapters.app.runtime.own_work.service import (
+    Mail,
     Webhook,
     delivery_count,
     enqueue_mail,
@@ -40,7 +42,8 @@ def test_an_event_keeps_its_receipt_and_a_job_skips_the_manager(new_engine, data
     webhook = Webhook()
     with service(new_engine(), handled, event_manager=webhook) as app:
         publish(app, "a1")
-        enqueue_mail(app, "mail")
+        with app.session() as session, session.begin():
+            enqueue(session, Mail(aggregate_id="key", label="mail"))  # so that it needs a sender
         assert app.wait_until_idle(PATIENCE)
 
     event, job = rows(database, "SELECT receipt FROM outbox_message ORDER BY id")
