@@ -91,6 +91,8 @@ def test_a_new_application_needs_a_start_until_the_messages_have_expired(cluster
         worker.application().start()
 
     _expire_all_messages(cluster)
+    if cluster.version != VERSION_4:  # it corrects the offsets some time after the deletion
+        wait_until_stored(cluster.name_server.address, worker.topic, 0)
 
     with worker.application():
         publish(2)
