@@ -84,7 +84,8 @@ def test_entries_that_are_trimmed_after_a_seek_are_a_gap(client, topic, worker, 
     worker.read(2, 3)
 
     publish(4)
-    _keep_only(client, topic, 1)
+    # Redis 6 has no counts, so only the last entry that was read shows that nothing is missing.
+    _keep_only(client, topic, 1 if major_version(client) >= 7 else 2)
 
     worker.read(2, 3, 4)
 

@@ -94,7 +94,8 @@ def test_the_procedure_for_adding_queues_keeps_the_order_despite_a_backlog(
         Base.metadata.create_all(shops[0].engine)
         worker = an_application(group, "warehouse", group=group.name)
 
-        @worker.subscriber("record", topic=group.topic)
+        # On RocketMQ 4, a group that has read nothing looks like a new one.
+        @worker.subscriber("record", topic=group.topic, start="earliest")
         def record(event: OrderPaid):
             handled[event.aggregate_id].append(event.total)
 
