@@ -297,7 +297,8 @@ def test_an_upsert_advances_the_version_unless_it_sets_it(session):
 def test_an_upsert_of_all_columns_never_resets_the_version(session, given, version):
     session.execute(restock(Product))
     name = session.get_bind().dialect.name
-    row = {"id": 1, "stock": 0, **given}
+    # On MySQL, the new row has only the columns that the statement inserts.
+    row = {"id": 1, "kind": "product", "stock": 0, "price": None, "cost": None, **given}
     if name in {"mysql", "mariadb"}:
         insert = mysql.insert(Product).values(row)
         statement = insert.on_duplicate_key_update(dict(insert.inserted.items()))
