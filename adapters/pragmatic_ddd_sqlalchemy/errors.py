@@ -136,6 +136,11 @@ def is_read_only(error: BaseException | None) -> bool:
     return Cause.READ_ONLY in causes_of(error)
 
 
+def is_changed_table(error: BaseException | None) -> bool:
+    """Return whether DDL has changed a table since the transaction's snapshot began."""
+    return Cause.CHANGED_TABLE in causes_of(error)
+
+
 def is_database_locked(error: BaseException | None) -> bool:
     """Return whether another connection has kept the whole database locked for too long."""
     return Cause.DATABASE_LOCKED in causes_of(error)

@@ -37,7 +37,7 @@ from pragmatic_ddd_app.wiring.outbox import Wiring
 from pragmatic_ddd_sqlalchemy.backends.selection import transactions_of
 from pragmatic_ddd_sqlalchemy.deliveries.orphans import damaged_queues, requeue_orphans
 from pragmatic_ddd_sqlalchemy.deliveries.positions import PositionRows
-from pragmatic_ddd_sqlalchemy.errors import is_unique_violation, translated
+from pragmatic_ddd_sqlalchemy.errors import is_changed_table, is_unique_violation, translated
 from pragmatic_ddd_sqlalchemy.statements.table_access import has_tables
 from pragmatic_ddd_sqlalchemy.statements.table_sql import database_time
 from pragmatic_ddd_sqlalchemy.store.destination import DestinationRow
@@ -260,4 +260,9 @@ class Migration:
                 transactions_of(connection.dialect).take_write_lock(connection, None)
                 return work(connection)
 
-        return self.wiring.store.internals.transactions.pool.run(run)
+        while True:
+            try:
+                return self.wiring.store.internals.transactions.pool.run(run)
+            except OutboxStoreError as error:
+                if not is_changed_table(error.__cause__):  # by another run of the migration
+                    raise

@@ -19,6 +19,7 @@ class Cause(enum.Flag):
     DUPLICATE_KEY = enum.auto()
     DENIED = enum.auto()  # a missing privilege
     MISSING_TABLE = enum.auto()
+    CHANGED_TABLE = enum.auto()  # DDL has changed it since the snapshot began
     INVALID_VALUE = enum.auto()
     PACKET_TOO_LARGE = enum.auto()  # the server closes the connection afterwards
     READ_ONLY = enum.auto()

@@ -54,6 +54,7 @@ _NUMBERS = {
     Cause.DUPLICATE_KEY: (1062,),
     Cause.DENIED: (1044, *_MISSING_PRIVILEGE),  # also for a database
     Cause.MISSING_TABLE: (1146,),
+    Cause.CHANGED_TABLE: (1412,),
     # Also mixed collations, wrong for its column, and too long.
     Cause.INVALID_VALUE: (*_INVALID_DATA, 1267, 1366, 1406),
     Cause.PACKET_TOO_LARGE: (_PACKET_TOO_LARGE,),
