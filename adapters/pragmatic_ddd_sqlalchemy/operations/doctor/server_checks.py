@@ -28,11 +28,13 @@ _MAX_LISTED_TRANSACTIONS = 5
 _REPLICA_WAIT_SECONDS = 3  # well below the timeouts after which the library ends its own commits
 
 # EXPLAIN checks privileges without running the statement, its triggers or a sequence.
+# In its default format, MySQL adds a note that asyncmy logs. Other servers skip this comment.
+_EXPLAIN = "EXPLAIN /*!80016 FORMAT=TREE */"
 _PROBES = {
-    "SELECT": "EXPLAIN SELECT * FROM {table} WHERE 1 = 0",
-    "INSERT": "EXPLAIN INSERT INTO {table} ({columns}) VALUES ({nulls})",
-    "UPDATE": "EXPLAIN UPDATE {table} SET {assignments} WHERE 1 = 0",
-    "DELETE": "EXPLAIN DELETE FROM {table} WHERE 1 = 0",
+    "SELECT": "{explain} SELECT * FROM {table} WHERE 1 = 0",
+    "INSERT": "{explain} INSERT INTO {table} ({columns}) VALUES ({nulls})",
+    "UPDATE": "{explain} UPDATE {table} SET {assignments} WHERE 1 = 0",
+    "DELETE": "{explain} DELETE FROM {table} WHERE 1 = 0",
 }
 
 
@@ -199,6 +201,7 @@ def _generates_ids(table: sa.Table) -> bool:
 def _lacks_privilege(table: sa.Table, privilege: str, connection: sa.Connection) -> bool:
     columns = [quoted(column.name, connection) for column in table.c if column.identity is None]
     fragments = {
+        "explain": _EXPLAIN,
         "columns": ", ".join(columns),
         "nulls": ", ".join(["NULL"] * len(columns)),
         "assignments": f"{columns[-1]} = NULL",
