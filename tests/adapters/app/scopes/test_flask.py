@@ -141,7 +141,7 @@ def test_an_unused_app_is_freed_also_after_it_has_run(shop):
         with app_of(web) as app, web.app_context():
             shop.enqueue_mail()
             assert app.wait_until_idle()
-            app.engine.dispose()
+        app.engine.dispose()  # after the shutdown, so that no poll connects again
         return weakref.ref(web)
 
     unused = run_app()
