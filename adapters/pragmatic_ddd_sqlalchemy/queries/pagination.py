@@ -326,7 +326,7 @@ class OrderedQuery[RowT]:
             Select from its subquery instead.
     """
 
-    statement: sa.Select[Any] = attrs.field(
+    statement: "sa.Select[*tuple[Any, ...]]" = attrs.field(
         validator=[of_type(sa.Select), _check_no_limit_or_distinct]
     )
     order: Keyset = attrs.field(validator=of_type(Keyset))
