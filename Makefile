@@ -27,7 +27,9 @@ AGGREGATE_TESTS = $(if $(COMMANDS),differential) $(if $(PROGRAMS),twins) $(if $(
 QUICK_MYSQL_TESTS := -m "not slow" tests/contracts/test_outbox_store.py tests/acceptance/kinds \
 	tests/adapters/sqlalchemy/deliveries/test_store.py tests/adapters/sqlalchemy/deliveries/test_failures.py \
 	tests/adapters/sqlalchemy/timers/test_timers.py tests/adapters/sqlalchemy/sagas/test_sagas.py \
-	tests/adapters/sqlalchemy/connections/test_process_list.py
+	tests/adapters/sqlalchemy/connections/test_process_list.py \
+	tests/adapters/app/test_async.py::test_a_start_makes_the_driver_log_no_warning \
+	tests/compat/test_migration.py::test_a_table_that_another_run_rebuilds_is_read_again
 
 define REQUIRE_PYTHON
 @$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 14))' || \

@@ -216,6 +216,25 @@ def test_two_runs_at_once_migrate_and_lock_out_the_earlier_format(database):
         assert_format_9_is_rejected(url)
 
 
+@pytest.mark.service("mariadb")
+def test_a_table_that_another_run_rebuilds_is_read_again():
+    """On MySQL, reflection starts the snapshot, which cannot read a table that is newer."""
+    rebuilds = ["ALTER TABLE durable_subscription FORCE"]
+
+    def rebuild_before_the_read(_connection, _cursor, statement, *_):
+        if rebuilds and "FROM durable_subscription \n LIMIT" in statement:
+            run_sql(url, rebuilds.pop())
+
+    with stopped_service("mariadb") as url:
+        app = Workflow(url).app
+        sa.event.listen(app.engine, "before_cursor_execute", rebuild_before_the_read)
+
+        app.migrate()
+
+        assert rebuilds == []
+        assert library_differences(url, service_tables()) == []
+
+
 def saga_statuses(url):
     return dict(run_sql(url, "SELECT saga_key, status FROM durable_saga"))
 

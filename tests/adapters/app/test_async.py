@@ -371,3 +371,18 @@ def test_the_lifespan_shuts_down_completely_in_a_cancelled_anyio_scope(engine):
         assert (finished, app.is_running) == ([1], False)
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("driver", _SERVER_DRIVERS)
+def test_a_start_makes_the_driver_log_no_warning(engine, caplog):
+    """MySQL answers some statements with a note, which asyncmy logs."""
+    app = an_app(engine)
+    app.subscriber("mail", event_type=Paid)(lambda _event: None)
+
+    async def main():
+        async with app.lifespan():
+            await idle(app)
+
+    asyncio.run(main())
+
+    assert caplog.messages == []
