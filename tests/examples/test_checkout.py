@@ -103,7 +103,7 @@ def test_relay_process_sends_pending_events(database_url: str) -> None:
 
     def values(column: sa.Column) -> list[str]:
         with engine.connect() as connection:
-            return list(connection.scalars(sa.select(column)))
+            return list(connection.scalars(sa.select(column).order_by(column.table.c.id)))
 
     assert values(outbox_message.c.status) == ["PENDING"] * 2
 

@@ -134,7 +134,7 @@ def test_a_handler_and_its_services_share_a_transaction_that_a_failure_rolls_bac
     pay_and_deliver(app)
 
     assert column(engine, "SELECT cents FROM parcels") == [2]
-    assert column(engine, "SELECT event_type FROM outbox_message") == [
+    assert column(engine, "SELECT event_type FROM outbox_message ORDER BY id") == [
         Paid.event_type,
         Shipped.event_type,
     ]

@@ -142,7 +142,7 @@ def stored(app):
     """Return the amounts of each tab, and the sequence position of each event."""
     query = "SELECT aggregate_version, event_index FROM outbox_message ORDER BY id"
     with app.engine.connect() as connection:
-        amounts = connection.scalars(sa.select(tabs.c.amounts)).all()
+        amounts = connection.scalars(sa.select(tabs.c.amounts).order_by(tabs.c.id)).all()
         return amounts, connection.exec_driver_sql(query).all()
 
 

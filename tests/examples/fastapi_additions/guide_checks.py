@@ -38,8 +38,9 @@ def test_a_checkout_waits_for_the_warehouse(client, order):
 
 
 def _stored_headers():
+    outbox = metadata.tables["outbox_message"]
     with app.session() as session:
-        rows = session.scalars(sa.select(metadata.tables["outbox_message"].c.headers))
+        rows = session.scalars(sa.select(outbox.c.headers).order_by(outbox.c.id))
         return [json.loads(row or "{}") for row in rows]
 
 

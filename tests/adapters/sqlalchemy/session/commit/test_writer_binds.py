@@ -46,7 +46,8 @@ def test_a_session_in_an_outer_transaction_announces_nothing_and_rolls_back_with
             session.commit()
             session.get_one(Order, "o1").pay()
             session.commit()
-        rows = connection.scalars(sa.select(outbox_message.c.event_type)).all()
+        query = sa.select(outbox_message.c.event_type).order_by(outbox_message.c.id)
+        rows = connection.scalars(query).all()
         outer.rollback()
 
     assert rows == ["test.order.placed", "test.order.paid"]
