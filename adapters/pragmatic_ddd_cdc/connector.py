@@ -12,7 +12,7 @@ import contextlib
 import datetime as dt
 import functools
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 
 import attrs
 
@@ -138,6 +138,13 @@ class _Reading:
     def is_ahead(self) -> bool:
         """Whether the offset is past the end of the log, as after a restore."""
         return self.sent is not None and self.sent > self.log.end
+
+
+@attrs.frozen(kw_only=True)
+class ConnectorInternals:
+    """The methods of ``CdcConnector`` that only an application calls."""
+
+    confirmation_of_service: Callable[[IOwnWork, IEventMetrics], ConfirmationLoop]
 
 
 @attrs.define(kw_only=True, eq=False, slots=False)
@@ -311,14 +318,19 @@ class CdcConnector:
             raise ConfigurationError([problem])
         return self._confirm(None)
 
-    def confirmation_of_service(
-        self, own_work: IOwnWork, metrics: IEventMetrics
-    ) -> ConfirmationLoop:
-        """Return the loop of an application's ``relay`` role, which also stores its deliveries.
+    @property
+    def internals(self) -> ConnectorInternals:
+        """The parts that only the library's own packages use.
 
         :meta private:
         """
-        dropped = DroppedRows(self.store.cdc.storing_with(own_work), own_work)
+        return ConnectorInternals(confirmation_of_service=self._confirmation_of_service)
+
+    def _confirmation_of_service(
+        self, own_work: IOwnWork, metrics: IEventMetrics
+    ) -> ConfirmationLoop:
+        """Return the loop of an application's ``relay`` role, which also stores its deliveries."""
+        dropped = DroppedRows(self.store.cdc.internals.storing_with(own_work), own_work)
 
         def store_jobs() -> int:
             with untraced():

@@ -24,11 +24,12 @@ class DroppedRows:
 
     def store_jobs(self) -> int:
         """Pass some of the waiting local jobs to their subscribers, and return their number."""
-        names = self.rows.due_types()
+        rows = self.rows.internals
+        names = rows.due_types()
         if names:
             # A job is committed with its subscription, so this later read sees that.
             names.intersection_update(self.own_work.local_job_names())
-        return sum(self.rows.confirm_jobs(name, limit=_JOBS_PER_NAME) for name in sorted(names))
+        return sum(rows.confirm_jobs(name, _JOBS_PER_NAME) for name in sorted(names))
 
     def remove_from(self, passed: Sequence[int], published: Collection[str]) -> list[int]:
         """Return the passed rows that the connector has not dropped. Dead-letter unknown ones.
@@ -45,7 +46,7 @@ class DroppedRows:
                 if row.is_due and row.event_type in job_names:  # store_jobs takes it
                     continue
                 if row.is_due and not row.is_requeued and row.event_type not in published:
-                    self.rows.dead_letter(row.id, _UNKNOWN.format(row.event_type))
+                    self.rows.internals.dead_letter(row.id, _UNKNOWN.format(row.event_type))
                 else:
                     remaining.append(row.id)
         return remaining

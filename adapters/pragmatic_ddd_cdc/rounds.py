@@ -62,7 +62,7 @@ class Rounds:
         # A failover during the round must not confirm new rows that reuse the ids read so far.
         rows = self.store.cdc.pinned_to(next(iter(state.identity), None))
         if own_work is not None:
-            rows = rows.storing_with(own_work)
+            rows = rows.internals.storing_with(own_work)
         self._confirmations.rows = rows
         self._read_back.rows = rows
         properties = routes.actual

@@ -161,11 +161,8 @@ class RabbitMqEventManager(ConfiguredEventManager, Unsubscribes):
         """
         self._expected = frozenset(event_types)
 
-    def check_topics_of_consumer(self, topics: Collection[str]) -> None:
-        """Raise ``ConfigurationError`` if a topic has the name of one of the group's exchanges.
-
-        :meta private:
-        """
+    def _check_topics_of_consumer(self, topics: Collection[str]) -> None:
+        """Raise ``ConfigurationError`` if a topic has the name of one of the group's exchanges."""
         group = self.config.consumer_group
         if group is None or self.config.topology is not TopologyMode.DECLARE:
             return
@@ -275,7 +272,7 @@ class RabbitMqEventManager(ConfiguredEventManager, Unsubscribes):
     def _consume(self, connector: Connector, publisher: ConfirmingPublisher, group: str) -> None:
         """Start the consumer, or raise ``ConfigurationError`` or ``RabbitMqStartError``."""
         topology = self.config.topology_of(group, self._bindings())
-        self.check_topics_of_consumer({binding.exchange for binding in topology.bindings})
+        self._check_topics_of_consumer({binding.exchange for binding in topology.bindings})
         self._own_exchanges = topology.own_exchanges
         copies = None
         if topology.delayed is not None:

@@ -31,7 +31,7 @@ def keeper_for(
     rows = PositionRows(subscriptions.durable.tables, subscriptions.durable.group)
     starts = topic_starts(subscriptions.declared, subscriptions.topics_of)
     keeper = PositionKeeper(rows, transactions, broker, starts, topic_readers(subscriptions))
-    adapter.resume_with(keeper)
+    adapter.internals.resume_with(keeper)
     return keeper
 
 

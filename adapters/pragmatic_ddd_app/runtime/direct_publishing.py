@@ -42,7 +42,7 @@ class DirectPublishing:
     def attach_to(self, manager: IEventManager) -> None:
         """Take part in the direct publishing of a ``BrokerEventManager``."""
         if (broker_manager := broker_manager_of(manager)) is not None:
-            broker_manager.publish_directly_with(self)
+            broker_manager.internals.publish_directly_with(self)
 
     def publish(
         self, message: OutboxMessage, addressee: Addressee, send: Callable[[], Receipt]

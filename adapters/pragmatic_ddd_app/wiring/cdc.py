@@ -100,7 +100,7 @@ def confirmation_for(
             "it has sent: set cdc.connect-url (CDC_CONNECT_URL), as in http://connect:8083"
         )
         raise ConfigurationError([problem])
-    return connector.confirmation_of_service(own_work, metrics)
+    return connector.internals.confirmation_of_service(own_work, metrics)
 
 
 def _is_kafka(manager: object) -> bool:

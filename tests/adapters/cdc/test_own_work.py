@@ -53,7 +53,7 @@ def own_work_of(app):
 
 def rows_of(app):
     """Return the rows as the application's confirmation sees them."""
-    return app.store.cdc.storing_with(own_work_of(app))
+    return app.store.cdc.internals.storing_with(own_work_of(app))
 
 
 def confirm(app, *message_ids):
