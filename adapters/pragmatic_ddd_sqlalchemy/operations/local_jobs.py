@@ -10,7 +10,11 @@ from typing import Any
 import attrs
 import sqlalchemy as sa
 
+from pragmatic_ddd._loggers import get_logger
+from pragmatic_ddd._plain_text import escape_controls
 from pragmatic_ddd.ports.outbox_claim import STORED_RECEIPT
+
+_logger = get_logger(__name__)
 
 JOB_COLUMNS = ("event_type", "aggregate_type", "aggregate_id", "aggregate_version", "receipt")
 
@@ -45,3 +49,12 @@ class LocalJobs:
             self.doubtful.add(name)
             return True
         return False
+
+    def warn_of_doubts(self) -> None:
+        """Log the ``doubtful`` names, if there are any."""
+        if self.doubtful:
+            _logger.warning(
+                "a resend leaves out the messages named %s, which never reached a broker and may "
+                "be jobs: if they are events, run it with an application that declares them",
+                escape_controls(", ".join(sorted(self.doubtful))),
+            )

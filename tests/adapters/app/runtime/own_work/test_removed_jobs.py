@@ -8,6 +8,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports.outbox_claim import STORED_RECEIPT
+from pragmatic_ddd_cli import main
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.operations import OutboxOperations, subscriber_operations
 from tests.adapters.app.runtime.own_work.service import Mail, Webhook, sending, service, statuses
@@ -77,7 +78,22 @@ def test_a_user_who_cannot_read_the_removals_resends_no_such_job(new_engine, lat
         store.close()
 
     assert statuses(later.engine) == ["SENT", "PENDING"]
-    assert f"left out the messages named {Mail.event_type}" in caplog.text
+    assert f"leaves out the messages named {Mail.event_type}" in caplog.text
+
+
+@pytest.mark.parametrize("has_event", [False, True])
+@pytest.mark.parametrize("option", ["--dry-run", "--yes"])
+def test_the_command_names_what_it_leaves_out_once(new_engine, later, caplog, option, has_event):
+    with service(new_engine(), [], event_manager=Webhook()) as app:
+        publish(app, "a1", Mail)
+        if has_event:
+            publish(app, "a2")
+        assert app.wait_until_idle(PATIENCE)
+    remove(later, "mailer")
+
+    assert main(["resend", "--since", "1h", "--database", str(later.engine.url), option]) == 0
+
+    assert caplog.text.count(f"the messages named {Mail.event_type}") == 1
 
 
 def test_a_declared_event_from_before_the_broker_is_resent_without_its_subscriber(
