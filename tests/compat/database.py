@@ -47,4 +47,5 @@ def _in_the_past(column, value):
 
     The year 9999 marks an unconfirmed row, and is kept.
     """
-    return re.sub(r"^20\d\d", "2020", str(value)) if value and column.endswith("_at") else value
+    is_timestamp = column.endswith(("_at", "_since"))
+    return re.sub(r"^20\d\d", "2020", str(value)) if value and is_timestamp else value

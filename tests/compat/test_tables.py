@@ -22,7 +22,7 @@ def application(request, release):
     snapshot = released(release, request.param)
     with restored(request.param, snapshot["ddl"], snapshot["rows"]) as url:
         application = Application(url)
-        outbox_destination_table(OUTBOX.metadata).create(application.engine)
+        outbox_destination_table(OUTBOX.metadata).create(application.engine, checkfirst=True)
         yield application
 
 
