@@ -3,6 +3,7 @@
 import datetime as dt
 import io
 import json
+import re
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -109,6 +110,43 @@ def test_alembic_changes_the_tables_but_does_not_replace_the_command(database):
         app.migrate()
         with app:
             assert app.is_running
+
+
+@pytest.mark.parametrize("database", EVERY_DATABASE)
+def test_the_records_that_a_restore_in_place_has_left_are_rejected(database):
+    read_timer = "SELECT payload FROM durable_timer WHERE name = '(destination)'"
+    restore_timer = "UPDATE durable_timer SET payload = :payload WHERE name = '(destination)'"
+    with stopped_service(database) as url:
+        [(backed_up,)] = run_sql(url, read_timer)
+        app = Workflow(url).app
+        app.migrate()
+        run_sql(url, restore_timer, payload=backed_up)
+
+        with pytest.raises(OutboxSchemaError, match="restored over"):
+            app.start()
+        with pytest.raises(OutboxSchemaError, match="restored over"):
+            app.migrate()
+        [fix] = [finding.fix for finding in app.diagnose() if "restored over" in finding.problem]
+        left_tables = re.findall(r"(?:outbox|durable)_\w+", fix)
+        assert len(left_tables) == 6
+
+        for table in left_tables:
+            run_sql(url, f"DROP TABLE {table}")
+        app.migrate()
+        with app:
+            assert app.is_running
+
+
+def test_doctor_does_not_call_a_database_unmigrated_if_it_cannot_see_the_record():
+    with stopped_service() as url:
+        Workflow(url).app.migrate()
+        # MySQL hides a table from a user without a grant.
+        run_sql(url, "ALTER TABLE outbox_format RENAME TO hidden")
+
+        problems = [finding.problem for finding in Workflow(url).app.diagnose()]
+
+    assert any("outbox_format" in problem for problem in problems)
+    assert not any("has not been migrated" in problem for problem in problems)
 
 
 def test_status_and_doctor_name_both_steps_before_and_after_alembic(monkeypatch, capsys):

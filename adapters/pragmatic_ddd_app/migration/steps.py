@@ -15,7 +15,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd._loggers import get_logger
 from pragmatic_ddd.application.outbox.destination.identity import Destination
-from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError
+from pragmatic_ddd.errors import ConfigurationError, OutboxSchemaError, OutboxStoreError
 from pragmatic_ddd_app.administration import Administration
 from pragmatic_ddd_app.doctor.destination_checks import own_destination
 from pragmatic_ddd_app.migration.adoption import broker_positions
@@ -72,6 +72,8 @@ class Migration:
     def run(self) -> None:
         """Run the steps that the database needs."""
         with contextlib.closing(self.wiring.store):
+            if problems := self._transaction(self._record.restore_problems):
+                raise OutboxSchemaError([str(problem) for problem in problems])
             self._wait_until_stopped()
             if not self._is_needed():
                 self._change_tables()

@@ -20,6 +20,11 @@ from pragmatic_ddd_sqlalchemy.tables import outbox_destination_table
 STORED_FORMAT = 10
 
 _SAMPLED_ROWS = 100
+_DROP_LEFT_TABLES = (
+    "stop the service, drop the tables outbox_destination, outbox_format, outbox_topic, "
+    "durable_position, durable_removal and durable_cancellation, whose rows are from before the "
+    "restore, and run `pragmatic-ddd migrate`"
+)
 
 
 class FormatRecord:
@@ -48,10 +53,26 @@ class FormatRecord:
         # This is read last, because a process writes the record before it sends or receives.
         return not self.exists(connection)
 
+    def restore_problems(self, connection: sa.Connection) -> list[Problem]:
+        """Return the problem if the record has survived the restore of a backup of format 9.
+
+        A dump replaces only the tables that it contains, so the positions have survived too.
+        """
+        if if_readable(self._table, connection) is None or not self.is_current(connection):
+            return []
+        # The timer is read last, because the migration replaces it before it writes the record.
+        if not DestinationTimer(self._outbox).is_in_use(connection):
+            return []
+        problem = (
+            f"a backup from before stored format {STORED_FORMAT} has been restored over the "
+            f"migrated tables of the outbox {self._outbox.fullname}"
+        )
+        return [Problem(problem, _DROP_LEFT_TABLES)]
+
     def problems(self, connection: sa.Connection) -> list[Problem]:
         """Return why a process that sends or consumes would not start."""
         if not self.needs_migration(connection):
-            return []
+            return self.restore_problems(connection)
         problem = (
             f"the outbox {self._outbox.fullname} or its subscribers have data from before stored "
             f"format {STORED_FORMAT}, which has not been migrated"
@@ -109,7 +130,8 @@ def check_migrated(wiring: Wiring, group: str) -> None:
     """
     record = FormatRecord(wiring, group)
     transactions = wiring.store.internals.transactions
-    if transactions.read_latest(record.is_current):
+    timer = DestinationTimer(wiring.store.table)
+    if transactions.read_latest(record.is_current) and not transactions.read(timer.is_in_use):
         return
     if problems := transactions.read(record.problems):
         raise OutboxSchemaError([str(problem) for problem in problems])
