@@ -137,6 +137,20 @@ def test_the_records_that_a_restore_in_place_has_left_are_rejected(database):
             assert app.is_running
 
 
+@pytest.mark.service("postgresql")
+def test_the_rejection_of_a_restore_names_the_schema_of_a_tenant():
+    with stopped_service("postgresql") as url:
+        run_sql(url, "ALTER SCHEMA public RENAME TO acme")
+        engine = sa.create_engine(url, poolclass=sa.NullPool)
+        tenant = engine.execution_options(schema_translate_map={None: "acme"})
+        app = Application.service("billing", tenant, metadata=sa.MetaData())
+        app.store.table.metadata.tables["outbox_format"].create(tenant)
+        run_sql(url, "INSERT INTO acme.outbox_format VALUES ('outbox_message', 10)")
+
+        with pytest.raises(OutboxSchemaError, match="outbox_message in the schema acme"):
+            app.migrate()
+
+
 def test_doctor_does_not_call_a_database_unmigrated_if_it_cannot_see_the_record():
     with stopped_service() as url:
         Workflow(url).app.migrate()

@@ -12,6 +12,7 @@ from pragmatic_ddd.ports import OutboxStatus
 from pragmatic_ddd_app.wiring.outbox import Wiring
 from pragmatic_ddd_sqlalchemy.durable.tables import format_table
 from pragmatic_ddd_sqlalchemy.errors import is_unique_violation
+from pragmatic_ddd_sqlalchemy.primitives.sql import schema_of
 from pragmatic_ddd_sqlalchemy.schema import RUN_MIGRATE
 from pragmatic_ddd_sqlalchemy.statements.table_access import has_tables, if_readable
 from pragmatic_ddd_sqlalchemy.store.destination_timer import DestinationTimer
@@ -20,10 +21,11 @@ from pragmatic_ddd_sqlalchemy.tables import outbox_destination_table
 STORED_FORMAT = 10
 
 _SAMPLED_ROWS = 100
-_DROP_LEFT_TABLES = (
-    "stop the service, drop the tables outbox_destination, outbox_format, outbox_topic, "
-    "durable_position, durable_removal and durable_cancellation, whose rows are from before the "
-    "restore, and run `pragmatic-ddd migrate`"
+_RESTORE_FIX = (
+    "stop every service that shares these tables. After such a restore, drop outbox_destination, "
+    "outbox_format, outbox_topic, durable_position, durable_removal and durable_cancellation, run "
+    "`pragmatic-ddd migrate`, and repeat their grants. If you restored nothing, stop the earlier "
+    "sender, delete its timer named (destination), and `resend` the events that it has sent"
 )
 
 
@@ -63,11 +65,13 @@ class FormatRecord:
         # The timer is read last, because the migration replaces it before it writes the record.
         if not DestinationTimer(self._outbox).is_in_use(connection):
             return []
+        schema = schema_of(self._outbox, connection)
+        place = f" in the schema {schema}" if schema else ""
         problem = (
-            f"a backup from before stored format {STORED_FORMAT} has been restored over the "
-            f"migrated tables of the outbox {self._outbox.fullname}"
+            f"a backup from before stored format {STORED_FORMAT} has been restored over the tables "
+            f"of the outbox {self._outbox.name}{place}, or a sender of an earlier release has run"
         )
-        return [Problem(problem, _DROP_LEFT_TABLES)]
+        return [Problem(problem, _RESTORE_FIX)]
 
     def problems(self, connection: sa.Connection) -> list[Problem]:
         """Return why a process that sends or consumes would not start."""
