@@ -21,7 +21,7 @@ import attrs
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports.events import Durability
 from pragmatic_ddd_redis.client import Command, Exchange, checked
-from pragmatic_ddd_redis.errors import CommandError
+from pragmatic_ddd_redis.errors import CommandError, NotSentError
 
 MEMORY: Final = "memory"
 APPEND_ONLY: Final = "append-only"
@@ -30,6 +30,7 @@ PROFILES: Final = (MEMORY, APPEND_ONLY, SYNCED)
 
 _SECTIONS = ("server", "persistence", "memory", "cluster")
 _APPENDS = re.compile(rb"^aof_enabled:1\r?$", re.MULTILINE)
+_IS_LOADING = re.compile(rb"^loading:1\r?$", re.MULTILINE)
 _EVICTS = re.compile(rb"^maxmemory_policy:(allkeys-\w+)\r?$", re.MULTILINE)
 _UNLIMITED = re.compile(rb"^maxmemory:0\r?$", re.MULTILINE)
 _IN_CLUSTER = re.compile(rb"^cluster_enabled:1\r?$", re.MULTILINE)
@@ -102,7 +103,7 @@ def check_server(exchange: Exchange, profile: str) -> None:
 
     Raises:
         ConfigurationError: The server is unsuitable, or its settings cannot be read.
-        NotSentError: The server is unreachable.
+        NotSentError: The server is unreachable, or is loading its data.
         NoReplyError: The server did not reply.
     """
     settings = _settings(exchange, profile)
@@ -119,6 +120,9 @@ def check_server(exchange: Exchange, profile: str) -> None:
         )
     if profile == MEMORY:
         return
+    # Redis reports aof_enabled:0 while it reads that file, so the answer is not known yet.
+    if _IS_LOADING.search(settings):
+        raise NotSentError("the server is loading its data")
     if not _APPENDS.search(settings):
         raise _unsuitable(
             f"redis.durability = {profile}: the server has no append-only file, so a "

@@ -2,6 +2,7 @@
 
 import datetime as dt
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -43,6 +44,13 @@ class ClusterServer(Redis):
         return [*super().command(), "--cluster-enabled", "yes", "--cluster-port", bus]
 
 
+class SlowlyLoadingServer(Redis):
+    """A server that needs 200 microseconds to load each command of its append-only file."""
+
+    def command(self) -> Sequence[str]:
+        return [*super().command(), "--key-load-delay", "200"]
+
+
 @pytest.fixture
 def own(tmp_path: Path) -> Iterator[Service]:
     """A server that nobody else uses."""
@@ -63,6 +71,36 @@ def test_a_server_without_an_append_only_file_is_rejected(
 
     with pytest.raises(ConfigurationError, match=r"redis\.durability = append-only.*appendonly"):
         an_event_manager("shop", url=own.url).start()
+
+
+def test_a_server_that_is_loading_its_append_only_file_is_only_unavailable(tmp_path: Path) -> None:
+    """Until it has loaded the file, Redis reports that it has none."""
+    service = Service(SlowlyLoadingServer(tmp_path, Port.free(1)))
+    try:
+        service.start()
+        with a_client(service.url) as client, ThreadPoolExecutor() as pool:
+            client.eval("for _ = 1, 100000 do redis.call('INCR', 'count') end", 0)
+            service.stop()
+            restart = pool.submit(service.start)
+            eventually(lambda: _is_loading(client))
+
+            with pytest.raises(RedisStartError, match="loading its data"):
+                an_event_manager("shop", url=service.url, check_at_start=True).start()
+            with an_event_manager("shop", url=service.url) as manager:
+                with pytest.raises(BrokerUnavailableError, match="loading its data"):
+                    manager.publish(OrderPaid(aggregate_id="order-1"))
+                client.config_set("key-load-delay", 0)
+                restart.result()
+                assert manager.publish(OrderPaid(aggregate_id="order-1")).text
+    finally:
+        service.kill()
+
+
+def _is_loading(client: "redis.Redis") -> bool:
+    try:
+        return client.info("persistence")["loading"] == 1
+    except redis.ConnectionError:
+        return False
 
 
 def test_a_server_that_evicts_streams_is_rejected(own: Service, own_client: "redis.Redis") -> None:
