@@ -323,11 +323,12 @@ def test_a_stored_job_counts_as_published_only_if_it_is_committed(new_engine):
 
 
 @on_every_database
-def test_a_running_job_has_no_queue_but_is_shown_as_running(new_engine, database, blocked):
+def test_a_running_job_has_no_queue_but_is_shown_as_running(web, new_engine, database, blocked):
     job = Write(label="blocked")
+    # A job that is committed between two statements of a claim gets a queue, so it comes first.
+    commit(web, job)
     settings = {"outbox.poll-interval": "1h"}
     with an_app(new_engine(), settings, routers=[router_with(blocked.handle)]) as app:
-        commit(app, job)
         eventually(lambda: blocked.labels)
 
         assert rows(database, _QUEUES) == []
