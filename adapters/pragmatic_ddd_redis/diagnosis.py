@@ -11,7 +11,13 @@ from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_redis.client import RedisConnections
 from pragmatic_ddd_redis.config import RedisConfig
 from pragmatic_ddd_redis.durability import check_server, is_sentinel
-from pragmatic_ddd_redis.errors import CommandError, NoReplyError, NotSentError, describe
+from pragmatic_ddd_redis.errors import (
+    CommandError,
+    NoReplyError,
+    NotReadyError,
+    NotSentError,
+    describe,
+)
 from pragmatic_ddd_redis.topology import streams_of
 
 _error = partial(Finding, severity=Severity.ERROR)
@@ -34,6 +40,10 @@ def diagnose(config: RedisConfig, topics: Collection[str]) -> list[Finding]:
                 *_trimming(config),
                 *_size_limit(connections, config),
             ]
+        except NotReadyError as error:
+            problem = f"cannot check Redis at {config.address}: {error}"
+            fix = "wait until the server is ready; if it is a replica, set redis.url to the master"
+            return [_error(check="broker", problem=problem, fix=fix)]
         except (NotSentError, NoReplyError, CommandError) as error:
             problem = f"cannot use Redis at {config.address}: {error}"
             fix = "start the server, or correct redis.url, redis.username and redis.password"

@@ -21,7 +21,7 @@ import attrs
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports.events import Durability
 from pragmatic_ddd_redis.client import Command, Exchange, checked
-from pragmatic_ddd_redis.errors import CommandError, NotSentError
+from pragmatic_ddd_redis.errors import CommandError, NotReadyError
 
 MEMORY: Final = "memory"
 APPEND_ONLY: Final = "append-only"
@@ -35,6 +35,7 @@ _EVICTS = re.compile(rb"^maxmemory_policy:(allkeys-\w+)\r?$", re.MULTILINE)
 _UNLIMITED = re.compile(rb"^maxmemory:0\r?$", re.MULTILINE)
 _IN_CLUSTER = re.compile(rb"^cluster_enabled:1\r?$", re.MULTILINE)
 _IS_SENTINEL = re.compile(rb"^(?:redis|server)_mode:sentinel\r?$", re.MULTILINE)
+_TEMPORARY_ERROR = re.compile(r"BUSY |WAITAOF cannot be used with replica")
 _WAIT_FRACTION = 0.8  # leaves time for the network round trip
 
 _MEANINGS = {
@@ -103,7 +104,8 @@ def check_server(exchange: Exchange, profile: str) -> None:
 
     Raises:
         ConfigurationError: The server is unsuitable, or its settings cannot be read.
-        NotSentError: The server is unreachable, or is loading its data.
+        NotSentError: The server is unreachable.
+        NotReadyError: It is loading its data, is busy with a script, or cannot sync as a replica.
         NoReplyError: The server did not reply.
     """
     settings = _settings(exchange, profile)
@@ -118,11 +120,11 @@ def check_server(exchange: Exchange, profile: str) -> None:
             "letters must be on one server",
             "use a standalone server",
         )
+    # This comes first, because Redis reports aof_enabled:0 while it reads that file.
+    if _IS_LOADING.search(settings):
+        raise NotReadyError("the server is loading its data")
     if profile == MEMORY:
         return
-    # Redis reports aof_enabled:0 while it reads that file, so the answer is not known yet.
-    if _IS_LOADING.search(settings):
-        raise NotSentError("the server is loading its data")
     if not _APPENDS.search(settings):
         raise _unsuitable(
             f"redis.durability = {profile}: the server has no append-only file, so a "
@@ -155,6 +157,7 @@ def _settings(exchange: Exchange, profile: str) -> bytes:
     try:
         return b"".join(reply for reply in map(checked, replies) if isinstance(reply, bytes))
     except CommandError as error:
+        _raise_if_temporary(error)
         if profile == MEMORY:
             return b""
         raise ConfigurationError(
@@ -166,6 +169,12 @@ def _check_waitaof(exchange: Exchange) -> None:
     try:
         checked(exchange([("WAITAOF", 0, 0, 1)])[0])
     except CommandError as error:
+        _raise_if_temporary(error)
         raise ConfigurationError(
             [f"redis.durability = {SYNCED}: requires Redis or Valkey 7.2 or newer: {error}"]
         ) from error
+
+
+def _raise_if_temporary(error: CommandError) -> None:
+    if _TEMPORARY_ERROR.match(str(error.__cause__)):
+        raise NotReadyError(str(error)) from error

@@ -77,6 +77,10 @@ class NotSentError(Exception):
     """Nothing was sent, because connecting failed or the deadline had passed."""
 
 
+class NotReadyError(NotSentError):
+    """The server is in a temporary state in which its settings cannot be checked."""
+
+
 class NoReplyError(Exception):
     """Some commands got no reply and may have been executed.
 

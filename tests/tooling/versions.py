@@ -51,13 +51,11 @@ _DATABASE_TESTS = (
     "tests/adapters/sqlalchemy/sagas",
     "tests/adapters/sqlalchemy/timers",
 )
-# The other runs use Redis 7.0, on which this test checks only that the setting is rejected.
-_SYNCED_TEST = "test_synced_durability_requires_waitaof_and_survives_power_loss"
 _REDIS_TESTS = (
     "tests/adapters/redis/test_consumer.py",
     "tests/adapters/redis/test_dead_letter_queue.py",
     "tests/adapters/redis/test_diagnosis.py",
-    f"tests/adapters/redis/test_durability.py::{_SYNCED_TEST}",
+    "tests/adapters/redis/test_durability.py",  # the other runs use Redis 7.0, which lacks WAITAOF
     "tests/adapters/redis/test_lag.py",
     "tests/adapters/redis/test_positions.py",
     "tests/adapters/redis/test_producer.py",

@@ -103,6 +103,40 @@ def _is_loading(client: "redis.Redis") -> bool:
         return False
 
 
+@pytest.mark.parametrize("durability", ["memory", "append-only"])
+def test_a_server_that_is_busy_with_a_script_is_only_unavailable(
+    own: Service, own_client: "redis.Redis", durability: str
+) -> None:
+    own_client.config_set("lua-time-limit", 1)
+    manager = an_event_manager("shop", url=own.url, durability=durability)
+    with a_client(own.url) as other_client, ThreadPoolExecutor() as pool:
+        script = pool.submit(other_client.eval, "while true do end", 0)
+        try:
+            eventually(lambda: _is_busy(own_client))
+            (finding,) = manager.diagnose(["shop"])
+            manager.start()
+            with pytest.raises(BrokerUnavailableError, match="BUSY"):
+                manager.publish(OrderPaid(aggregate_id="order-1"))
+        finally:
+            own_client.script_kill()
+        assert "killed" in str(script.exception())
+
+    try:
+        assert manager.publish(OrderPaid(aggregate_id="order-1")).text
+    finally:
+        manager.shutdown()
+    assert "BUSY" in finding.problem
+    assert finding.fix.startswith("wait until")
+
+
+def _is_busy(client: "redis.Redis") -> bool:
+    try:
+        client.exists("shop")
+    except redis.ResponseError as error:
+        return str(error).startswith("BUSY")
+    return False
+
+
 def test_a_server_that_evicts_streams_is_rejected(own: Service, own_client: "redis.Redis") -> None:
     own_client.config_set("maxmemory-policy", "allkeys-lru")
     with an_event_manager("shop", url=own.url):
@@ -239,9 +273,7 @@ def test_synced_durability_requires_waitaof_and_survives_power_loss(
 ) -> None:
     """On a server that has no WAITAOF yet the start says what it takes."""
     manager = an_event_manager("shop", url=own.url, durability="synced")
-    info = own_client.info("server")
-    version = str(info["redis_version"])
-    if tuple(map(int, version.split(".")[:2])) < _WAITAOF_SINCE:
+    if not _has_waitaof(own_client):
         with pytest.raises(ConfigurationError, match=r"7\.2.*WAITAOF"):
             manager.start()
         return
@@ -251,3 +283,27 @@ def test_synced_durability_requires_waitaof_and_survives_power_loss(
         )
         assert all("on shop" in getattr(answer, "text", "") for answer in answers)
         assert manager.durability.survives_power_loss
+
+
+def test_a_demoted_master_is_only_unavailable_for_synced_durability(
+    own: Service, own_client: "redis.Redis", tmp_path: Path
+) -> None:
+    if not _has_waitaof(own_client):
+        pytest.skip("this server has no WAITAOF")
+    with disposable("redis", tmp_path / "master") as master:
+        (port,) = master.server.ports
+        own_client.replicaof("127.0.0.1", str(port.number))
+
+        with an_event_manager("shop", url=own.url, durability="synced") as manager:
+            with pytest.raises(BrokerUnavailableError, match="replica"):
+                manager.publish_stored(a_stored_event())
+            (finding,) = manager.diagnose(["shop"])
+            assert "set redis.url to the master" in finding.fix
+            own_client.replicaof("NO", "ONE")
+            eventually(lambda: not own_client.info("persistence")["aof_rewrite_in_progress"])
+            assert manager.publish_stored(a_stored_event()).text
+
+
+def _has_waitaof(client: "redis.Redis") -> bool:
+    version = str(client.info("server")["redis_version"])
+    return tuple(map(int, version.split(".")[:2])) >= _WAITAOF_SINCE
