@@ -24,6 +24,7 @@ from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_sqlalchemy import define_tables, outbox_destination_table, validate_schema
 from pragmatic_ddd_sqlalchemy.migrations import upgrade_to_format_10
 from pragmatic_ddd_sqlalchemy.operations import subscriber_operations
+from pragmatic_ddd_sqlalchemy.store.destination_timer import DestinationTimer
 from pragmatic_ddd_sqlalchemy.table_catalog import all_tables
 from tests.compat.application import ACCOUNTS, billing_service
 from tests.compat.database import restored
@@ -127,11 +128,34 @@ def test_the_records_that_a_restore_in_place_has_left_are_rejected(database):
         with pytest.raises(OutboxSchemaError, match="restored over"):
             app.migrate()
         [fix] = [finding.fix for finding in app.diagnose() if "restored over" in finding.problem]
-        left_tables = re.findall(r"(?:outbox|durable)_\w+", fix)
+        left_tables = re.findall(r"(?:outbox|durable)_\w+", fix.partition("If you")[0])
         assert len(left_tables) == 6
 
         for table in left_tables:
             run_sql(url, f"DROP TABLE {table}")
+        app.migrate()
+        with app:
+            assert app.is_running
+
+
+@pytest.mark.parametrize("database", EVERY_DATABASE)
+def test_the_repair_after_an_earlier_sender_deletes_only_the_timer_of_its_outbox(database):
+    read_timer = "SELECT payload FROM durable_timer WHERE name = '(destination)'"
+    write_timer = "UPDATE durable_timer SET payload = :payload WHERE name = '(destination)'"
+    with stopped_service(database) as url:
+        [(earlier_payload,)] = run_sql(url, read_timer)
+        app = Workflow(url).app
+        app.migrate()
+        run_sql(url, write_timer, payload=earlier_payload)
+        other_timer = DestinationTimer(sa.Table("other_outbox", sa.MetaData()))
+        with sa.create_engine(url, poolclass=sa.NullPool).begin() as connection:
+            other_timer.fence(connection)
+
+        [fix] = [finding.fix for finding in app.diagnose() if "restored over" in finding.problem]
+        [statement] = re.findall(r"`(DELETE [^`]+)`", fix)
+        run_sql(url, statement)
+
+        assert len(run_sql(url, read_timer)) == 1
         app.migrate()
         with app:
             assert app.is_running

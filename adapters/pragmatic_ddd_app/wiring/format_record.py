@@ -25,7 +25,8 @@ _RESTORE_FIX = (
     "stop every service that shares these tables. After such a restore, drop outbox_destination, "
     "outbox_format, outbox_topic, durable_position, durable_removal and durable_cancellation, run "
     "`pragmatic-ddd migrate`, and repeat their grants. If you restored nothing, stop the earlier "
-    "sender, delete its timer named (destination), and `resend` the events that it has sent"
+    "sender, run `DELETE FROM durable_timer WHERE owner_key = '{owner_key}'` and "
+    "`pragmatic-ddd migrate`, and `resend` the events that it has sent"
 )
 
 
@@ -63,7 +64,8 @@ class FormatRecord:
         if if_readable(self._table, connection) is None or not self.is_current(connection):
             return []
         # The timer is read last, because the migration replaces it before it writes the record.
-        if not DestinationTimer(self._outbox).is_in_use(connection):
+        timer = DestinationTimer(self._outbox)
+        if not timer.is_in_use(connection):
             return []
         schema = schema_of(self._outbox, connection)
         place = f" in the schema {schema}" if schema else ""
@@ -71,7 +73,7 @@ class FormatRecord:
             f"a backup from before stored format {STORED_FORMAT} has been restored over the tables "
             f"of the outbox {self._outbox.name}{place}, or a sender of an earlier release has run"
         )
-        return [Problem(problem, _RESTORE_FIX)]
+        return [Problem(problem, _RESTORE_FIX.format(owner_key=timer.owner_key))]
 
     def problems(self, connection: sa.Connection) -> list[Problem]:
         """Return why a process that sends or consumes would not start."""

@@ -31,15 +31,16 @@ class DestinationTimer:
 
     Attributes:
         table: The timers table. Only ``fence`` needs it to exist.
+        owner_key: The key that distinguishes it from the timers of other outboxes.
         is_row: Selects the timer.
     """
 
     def __init__(self, outbox: sa.Table) -> None:
         tables = standalone_tables(outbox.schema)
         self._subscriptions = tables.subscriptions
-        self._owner_key = hashed_key(_TIMER, outbox.name)
+        self.owner_key = hashed_key(_TIMER, outbox.name)
         self.table = tables.timers
-        self.is_row = (self.table.c.owner_key == self._owner_key) & (self.table.c.name == _TIMER)
+        self.is_row = (self.table.c.owner_key == self.owner_key) & (self.table.c.name == _TIMER)
 
     def destination(
         self, connection: sa.Connection, own: Destination, subscribers: Collection[str]
@@ -92,7 +93,7 @@ class DestinationTimer:
         now = database_time(connection, self.table)
         marked = ("name", "outbox", "message_id", "event_type", "aggregate_type", "aggregate_id")
         insert = sa.insert(self.table).values(
-            owner_key=self._owner_key,
+            owner_key=self.owner_key,
             kind=TimerKind.EVENT.value,
             payload=payload,
             created_at=now,
