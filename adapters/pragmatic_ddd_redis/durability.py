@@ -21,7 +21,7 @@ import attrs
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports.events import Durability
 from pragmatic_ddd_redis.client import Command, Exchange, checked
-from pragmatic_ddd_redis.errors import CommandError, NotReadyError
+from pragmatic_ddd_redis.errors import CommandError, NotReadyError, is_from_replica
 
 MEMORY: Final = "memory"
 APPEND_ONLY: Final = "append-only"
@@ -176,5 +176,6 @@ def _check_waitaof(exchange: Exchange) -> None:
 
 
 def _raise_if_temporary(error: CommandError) -> None:
-    if _TEMPORARY_ERROR.match(str(error.__cause__)):
+    reply = error.__cause__
+    if is_from_replica(reply) or _TEMPORARY_ERROR.match(str(reply)):
         raise NotReadyError(str(error)) from error

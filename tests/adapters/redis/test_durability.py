@@ -285,22 +285,24 @@ def test_synced_durability_requires_waitaof_and_survives_power_loss(
         assert manager.durability.survives_power_loss
 
 
+@pytest.mark.parametrize("serves_stale_data", ["yes", "no"])
 def test_a_demoted_master_is_only_unavailable_for_synced_durability(
-    own: Service, own_client: "redis.Redis", tmp_path: Path
+    own: Service, own_client: "redis.Redis", tmp_path: Path, serves_stale_data: str
 ) -> None:
     if not _has_waitaof(own_client):
         pytest.skip("this server has no WAITAOF")
     with disposable("redis", tmp_path / "master") as master:
         (port,) = master.server.ports
+        master.stop()  # so that the replica's link stays down
+        own_client.config_set("replica-serve-stale-data", serves_stale_data)
         own_client.replicaof("127.0.0.1", str(port.number))
 
         with an_event_manager("shop", url=own.url, durability="synced") as manager:
-            with pytest.raises(BrokerUnavailableError, match="replica"):
+            with pytest.raises(BrokerUnavailableError, match=r"replica|MASTER"):
                 manager.publish_stored(a_stored_event())
             (finding,) = manager.diagnose(["shop"])
             assert "set redis.url to the master" in finding.fix
             own_client.replicaof("NO", "ONE")
-            eventually(lambda: not own_client.info("persistence")["aof_rewrite_in_progress"])
             assert manager.publish_stored(a_stored_event()).text
 
 
