@@ -139,7 +139,7 @@ def test_the_records_that_a_restore_in_place_has_left_are_rejected(database):
 
 
 @pytest.mark.parametrize("database", EVERY_DATABASE)
-def test_the_repair_after_an_earlier_sender_deletes_only_the_timer_of_its_outbox(database):
+def test_the_repair_after_an_earlier_sender_restores_the_fence_of_its_outbox(database):
     read_timer = "SELECT payload FROM durable_timer WHERE name = '(destination)'"
     write_timer = "UPDATE durable_timer SET payload = :payload WHERE name = '(destination)'"
     with stopped_service(database) as url:
@@ -150,13 +150,13 @@ def test_the_repair_after_an_earlier_sender_deletes_only_the_timer_of_its_outbox
         other_timer = DestinationTimer(sa.Table("other_outbox", sa.MetaData()))
         with sa.create_engine(url, poolclass=sa.NullPool).begin() as connection:
             other_timer.fence(connection)
+        [fence] = set(run_sql(url, read_timer)) - {(earlier_payload,)}
 
         [fix] = [finding.fix for finding in app.diagnose() if "restored over" in finding.problem]
-        [statement] = re.findall(r"`(DELETE [^`]+)`", fix)
+        [statement] = re.findall(r"(UPDATE .+')", fix)
         run_sql(url, statement)
 
-        assert len(run_sql(url, read_timer)) == 1
-        app.migrate()
+        assert run_sql(url, read_timer) == [fence, fence]
         with app:
             assert app.is_running
 
@@ -171,8 +171,9 @@ def test_the_rejection_of_a_restore_names_the_schema_of_a_tenant():
         app.store.table.metadata.tables["outbox_format"].create(tenant)
         run_sql(url, "INSERT INTO acme.outbox_format VALUES ('outbox_message', 10)")
 
-        with pytest.raises(OutboxSchemaError, match="outbox_message in the schema acme"):
+        with pytest.raises(OutboxSchemaError, match="outbox_message in the schema acme") as raised:
             app.migrate()
+        assert "UPDATE acme.durable_timer SET" in str(raised.value)
 
 
 def test_doctor_does_not_call_a_database_unmigrated_if_it_cannot_see_the_record():

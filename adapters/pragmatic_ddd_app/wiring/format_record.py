@@ -25,8 +25,7 @@ _RESTORE_FIX = (
     "stop every service that shares these tables. After such a restore, drop outbox_destination, "
     "outbox_format, outbox_topic, durable_position, durable_removal and durable_cancellation, run "
     "`pragmatic-ddd migrate`, and repeat their grants. If you restored nothing, stop the earlier "
-    "sender, run `DELETE FROM durable_timer WHERE owner_key = '{owner_key}'` and "
-    "`pragmatic-ddd migrate`, and `resend` the events that it has sent"
+    "sender, run `{fence_sql}`, and `resend` the events that it has sent"
 )
 
 
@@ -73,7 +72,7 @@ class FormatRecord:
             f"a backup from before stored format {STORED_FORMAT} has been restored over the tables "
             f"of the outbox {self._outbox.name}{place}, or a sender of an earlier release has run"
         )
-        return [Problem(problem, _RESTORE_FIX.format(owner_key=timer.owner_key))]
+        return [Problem(problem, _RESTORE_FIX.format(fence_sql=timer.fence_sql(connection)))]
 
     def problems(self, connection: sa.Connection) -> list[Problem]:
         """Return why a process that sends or consumes would not start."""

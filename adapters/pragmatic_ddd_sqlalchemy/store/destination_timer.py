@@ -15,6 +15,7 @@ from pragmatic_ddd.application.outbox.destination.identity import (
 )
 from pragmatic_ddd.ports.timers import TimerKind
 from pragmatic_ddd_sqlalchemy.durable.tables import hashed_key, standalone_tables
+from pragmatic_ddd_sqlalchemy.primitives.sql import schema_of
 from pragmatic_ddd_sqlalchemy.statements.table_access import if_readable
 from pragmatic_ddd_sqlalchemy.statements.table_sql import database_time
 
@@ -31,16 +32,15 @@ class DestinationTimer:
 
     Attributes:
         table: The timers table. Only ``fence`` needs it to exist.
-        owner_key: The key that distinguishes it from the timers of other outboxes.
         is_row: Selects the timer.
     """
 
     def __init__(self, outbox: sa.Table) -> None:
         tables = standalone_tables(outbox.schema)
         self._subscriptions = tables.subscriptions
-        self.owner_key = hashed_key(_TIMER, outbox.name)
+        self._owner_key = hashed_key(_TIMER, outbox.name)
         self.table = tables.timers
-        self.is_row = (self.table.c.owner_key == self.owner_key) & (self.table.c.name == _TIMER)
+        self.is_row = (self.table.c.owner_key == self._owner_key) & (self.table.c.name == _TIMER)
 
     def destination(
         self, connection: sa.Connection, own: Destination, subscribers: Collection[str]
@@ -78,22 +78,14 @@ class DestinationTimer:
         stored = connection.scalar(sa.select(self.table.c.payload).where(self.is_row))
         if stored is not None and _FENCE in stored:
             return
-        record = {
-            "present": _FENCE,
-            "since": 0,
-            "admitted_at": {_FENCE: 0},
-            "has_sent": True,
-            "leases": {_FENCE: _NEVER_EXPIRES},
-            "retired": self._fields(connection).get("present"),
-        }
-        payload = json.dumps(record)
+        payload = _fence_payload(retired=self._fields(connection).get("present"))
         if stored is not None:
             connection.execute(sa.update(self.table).where(self.is_row).values(payload=payload))
             return
         now = database_time(connection, self.table)
         marked = ("name", "outbox", "message_id", "event_type", "aggregate_type", "aggregate_id")
         insert = sa.insert(self.table).values(
-            owner_key=self.owner_key,
+            owner_key=self._owner_key,
             kind=TimerKind.EVENT.value,
             payload=payload,
             created_at=now,
@@ -101,6 +93,14 @@ class DestinationTimer:
             **dict.fromkeys(marked, _TIMER),  # it never fires, because no outbox has this name
         )
         connection.execute(insert)
+
+    def fence_sql(self, connection: sa.Connection) -> str:
+        """Return the SQL with which an operator restores the fence, once no such sender runs."""
+        table = sa.table(self.table.name, schema=schema_of(self.table, connection))
+        name = connection.dialect.identifier_preparer.format_table(table)
+        payload = _fence_payload(retired=None)
+        condition = f"owner_key = '{self._owner_key}'"
+        return f"UPDATE {name} SET payload = '{payload}' WHERE {condition}"  # noqa: S608
 
     def _fields(self, connection: sa.Connection) -> dict[str, Any]:
         """Return what the senders have stored. A damaged timer counts as a missing one."""
@@ -113,6 +113,18 @@ class DestinationTimer:
         except ValueError, KeyError, TypeError:
             return {}
         return {} if is_fence else fields
+
+
+def _fence_payload(*, retired: str | None) -> str:
+    record = {
+        "present": _FENCE,
+        "since": 0,
+        "admitted_at": {_FENCE: 0},
+        "has_sent": True,
+        "leases": {_FENCE: _NEVER_EXPIRES},
+        "retired": retired,
+    }
+    return json.dumps(record)
 
 
 def _translated(stored: str, own: Destination) -> Destination:
