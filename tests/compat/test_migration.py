@@ -130,6 +130,7 @@ def test_the_records_that_a_restore_in_place_has_left_are_rejected(database):
         [fix] = [finding.fix for finding in app.diagnose() if "restored over" in finding.problem]
         left_tables = re.findall(r"(?:outbox|durable)_\w+", fix.partition("If you")[0])
         assert len(left_tables) == 6
+        assert fix.index("positions on the broker") < fix.index("`pragmatic-ddd migrate`")
 
         for table in left_tables:
             run_sql(url, f"DROP TABLE {table}")
