@@ -15,6 +15,7 @@ from alembic.migration import MigrationContext
 from alembic.operations import Operations
 from sqlalchemy.ext.asyncio import create_async_engine
 
+from pragmatic_ddd.application.logs.log_lines import describe_error
 from pragmatic_ddd.errors import ConfigurationError, OutboxSchemaError
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_app.migration import heartbeats, saga_records, steps
@@ -33,6 +34,7 @@ from tests.compat.workflow import Base, Dunning, Workflow
 from tests.support.databases import EVERY_DATABASE, user_with
 from tests.support.durable.service import Step, publish
 from tests.support.hand_wired import HandWiredProgram
+from tests.support.script import ROOT
 from tests.support.waiting import eventually
 
 _FORMAT_9 = "1.0.0rc2"
@@ -128,9 +130,11 @@ def test_the_records_that_a_restore_in_place_has_left_are_rejected(database):
         with pytest.raises(OutboxSchemaError, match="restored over"):
             app.migrate()
         [fix] = [finding.fix for finding in app.diagnose() if "restored over" in finding.problem]
-        left_tables = re.findall(r"(?:outbox|durable)_\w+", fix.partition("If you")[0])
+        [heading] = re.findall(r'follow "(.+?)" in the manual', fix)
+        guide = (ROOT / "docs/how-to/database.md").read_text()
+        steps = guide.partition(f"# {heading}\n")[2].partition("\n#")[0]
+        left_tables = re.findall(r"`((?:outbox|durable)_\w+)`", steps)
         assert len(left_tables) == 6
-        assert fix.index("positions on the broker") < fix.index("`pragmatic-ddd migrate`")
 
         for table in left_tables:
             run_sql(url, f"DROP TABLE {table}")
@@ -174,7 +178,9 @@ def test_the_rejection_of_a_restore_names_the_schema_of_a_tenant():
 
         with pytest.raises(OutboxSchemaError, match="outbox_message in the schema acme") as raised:
             app.migrate()
-        assert "UPDATE acme.durable_timer SET" in str(raised.value)
+        printed = describe_error(raised.value)  # the command line shortens a long message
+        assert "UPDATE acme.durable_timer SET" in printed
+        assert printed.endswith("the events that it has sent")
 
 
 def test_doctor_does_not_call_a_database_unmigrated_if_it_cannot_see_the_record():

@@ -22,12 +22,8 @@ STORED_FORMAT = 10
 
 _SAMPLED_ROWS = 100
 _RESTORE_FIX = (
-    "stop every service that shares these tables. After such a restore, first set each consumer "
-    "group's positions on the broker, or the service skips the events since the backup; see "
-    '"Migrate an earlier format" in the manual. Then drop outbox_destination, '
-    "outbox_format, outbox_topic, durable_position, durable_removal and durable_cancellation, run "
-    "`pragmatic-ddd migrate`, and repeat their grants. If you restored nothing, stop the earlier "
-    "sender, run `{fence_sql}`, and `resend` the events that it has sent"
+    'after a restore, follow "Migrate a restored backup again" in the manual. If you restored '
+    "nothing, stop the earlier sender, run `{fence_sql}`, and `resend` the events that it has sent"
 )
 
 
