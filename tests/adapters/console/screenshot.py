@@ -11,7 +11,7 @@ from tests.adapters.console.browser import demo
 from tests.support.chromium import chromium
 from tests.support.script import ROOT
 
-_WIDTH, _HEIGHT = 1280, 1160
+_WIDTH, _HEIGHT = 1280, 1300
 
 
 def main() -> None:
@@ -25,6 +25,8 @@ def main() -> None:
         # Nothing overflows, but each glyph in a clipped box would get its own clip path.
         unclip = "all => all.forEach(it => it.style.overflow = 'visible')"
         page.locator(".card, .scroll").evaluate_all(unclip)
+        # This link waits above the page, so the second page's copy would show on the first.
+        page.locator(".skip").evaluate("link => link.remove()")
         pdf = page.pdf(
             width=f"{_WIDTH}px", height=f"{_HEIGHT}px", print_background=True, page_ranges="1"
         )
