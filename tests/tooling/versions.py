@@ -51,11 +51,16 @@ _DATABASE_TESTS = (
     "tests/adapters/sqlalchemy/sagas",
     "tests/adapters/sqlalchemy/timers",
 )
+# The other runs use Redis 7.0, which lacks WAITAOF. Some other tests in that file need Redis 7.
+_SYNCED_TESTS = (
+    "test_synced_durability_requires_waitaof_and_survives_power_loss",
+    "test_a_demoted_master_is_only_unavailable_for_synced_durability",
+)
 _REDIS_TESTS = (
     "tests/adapters/redis/test_consumer.py",
     "tests/adapters/redis/test_dead_letter_queue.py",
     "tests/adapters/redis/test_diagnosis.py",
-    "tests/adapters/redis/test_durability.py",  # the other runs use Redis 7.0, which lacks WAITAOF
+    *(f"tests/adapters/redis/test_durability.py::{name}" for name in _SYNCED_TESTS),
     "tests/adapters/redis/test_lag.py",
     "tests/adapters/redis/test_positions.py",
     "tests/adapters/redis/test_producer.py",
